@@ -1,5 +1,5 @@
-//! Validates the relative links of all Markdown files, the manual's table of contents, and the
-//! configuration examples in `README.md`, `deploy/docs/` and `deploy/examples/`.
+//! Validates the relative links of all Markdown files, the manual's table of contents and its codes,
+//! and the configuration examples in `README.md`, `deploy/docs/` and `deploy/examples/`.
 //!
 //! The packages install `deploy/` without `deploy/package/`, so a page in that part may link only
 //! to files in it.
@@ -18,6 +18,8 @@
 //! the files of the host.
 
 use anyhow::{Context, Result, bail, ensure};
+use hamesh_node::cluster::history::{EventCode, EventKind};
+use hamesh_node::problem::ProblemCode;
 use regex::Regex;
 use std::collections::BTreeSet;
 use std::fs;
@@ -115,6 +117,52 @@ fn security_table_names_existing_tests() -> Result<()> {
 }
 
 #[test]
+fn problems_are_listed_under_their_severity() -> Result<()> {
+    let page = fs::read_to_string(Path::new(ROOT).join(MANUAL).join("reference/status.md"))?;
+
+    let mut listed = BTreeSet::new();
+    for section in page.split("\n### ").skip(1) {
+        let (severity, text) = section.split_once('\n').context("an empty section")?;
+        for row in text.lines().filter(|line| line.starts_with("| `")) {
+            let first_cell = row.split('|').nth(1).unwrap_or_default();
+            listed.extend(list_codes(first_cell).map(|code| (code, severity.to_lowercase())));
+        }
+    }
+
+    let declared = ProblemCode::KNOWN.iter();
+    let declared = declared.map(|code| (code.to_string(), code.usual_severity().to_string()));
+    assert_eq!(listed, declared.collect());
+    Ok(())
+}
+
+#[test]
+fn events_are_listed_under_their_kind() -> Result<()> {
+    let page = fs::read_to_string(Path::new(ROOT).join(MANUAL).join("reference/events.md"))?;
+    let (_, table) = page.split_once("| Kind | Codes |").context("no table")?;
+
+    let mut listed = BTreeSet::new();
+    for row in table.lines().skip(2).take_while(|line| !line.is_empty()) {
+        let mut names = list_codes(row);
+        let kind = names.next().context("a row without a kind")?;
+        listed.extend(names.map(|code| (code, kind.clone())));
+    }
+
+    // The page gives a rule for the events of problems, and for their ends.
+    let declared = EventCode::KNOWN
+        .iter()
+        .filter(|code| code.kind() != EventKind::Problem)
+        .map(|code| (code.to_string(), code.kind().to_string()))
+        .filter(|(code, _)| !code.ends_with("_resolved"));
+    assert_eq!(listed, declared.collect());
+    Ok(())
+}
+
+/// The parts of `text` that stand between backticks.
+fn list_codes(text: &str) -> impl Iterator<Item = String> {
+    text.split('`').skip(1).step_by(2).map(str::to_owned)
+}
+
+#[test]
 fn summary_lists_every_page() -> Result<()> {
     let manual = Path::new(ROOT).join(MANUAL);
     let deploy = Path::new(ROOT).join("deploy");
@@ -185,8 +233,9 @@ fn check_recipe(loader: &ExampleLoader, directory: &Path) -> Result<()> {
         .iter()
         .filter(|block| FileKind::from_comment(&block.text).is_some())
     {
+        // A block's lines have lost their indentation.
         ensure!(
-            block.text == cluster,
+            block.text.lines().eq(cluster.lines().map(str::trim_start)),
             "{}: differs from cluster.toml",
             page.location(block.line)
         );

@@ -2,104 +2,17 @@
 //!
 //! `hamesh-admin` detects them. The history records them, and exchanges them with the peers.
 
+mod code;
+mod severity;
+
+pub use code::{ProblemCode, ProblemTrait};
+pub use severity::Severity;
+
 use derive_more::Display;
 use hamesh_model::text::{single_line, summarize_names};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use utoipa::ToSchema;
-
-/// How much attention an event or a problem needs.
-#[derive(
-    Clone, Copy, Debug, Display, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema,
-)]
-#[serde(rename_all = "lowercase")]
-#[display(rename_all = "lowercase")]
-pub enum Severity {
-    /// Service and redundancy are unaffected.
-    Info,
-    /// Something has failed, or one more failure would cause an outage.
-    Warning,
-    /// Clients are not served, or two hosts may serve one VIP.
-    Critical,
-}
-
-/// The type of a problem. Conditions that share a cause and a remedy share a code.
-///
-/// The names are stable, because they appear in JSON, events and metrics.
-#[derive(Clone, Debug, Display, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-#[display(rename_all = "snake_case")]
-pub enum ProblemCode {
-    AddressConflict,
-    AdvertsDiscarded,
-    ArpProxy,
-    CaRotationNeeded,
-    ChangeLost,
-    ChecksBlocked,
-    ClientCheckFailed,
-    CloneRefused,
-    ConfigBehind,
-    ConfigDrift,
-    ConfigNotApplied,
-    ConfigPending,
-    ConfigWarning,
-    CriticalRack,
-    DiskFailed,
-    DiskNearlyFull,
-    DiskSlow,
-    ExternalMaster,
-    ForeignMaster,
-    FormerDirector,
-    ForwardingDisabled,
-    GateDisabled,
-    HolderUnreachable,
-    HostSetting,
-    IdentityMismatch,
-    IncompatibleRouter,
-    InterfaceDown,
-    IpvsDisabled,
-    KeepalivedRunning,
-    KernelError,
-    LeasePortBlocked,
-    LinkDown,
-    ListenAddressMissing,
-    LookupFailed,
-    NoHolder,
-    NoPriority,
-    NoQuorum,
-    NoStandby,
-    NodeLagging,
-    NodeUnreachable,
-    OffLan,
-    OldKernel,
-    OtherRole,
-    OutOfService,
-    PathDegraded,
-    PowerFencingNotReady,
-    ProcessStopped,
-    RaftStopped,
-    Rejoining,
-    ResourceError,
-    ResourceFailed,
-    ResourceNotStopped,
-    ScriptFailed,
-    ServersDown,
-    ServersIgnored,
-    SupervisorUnresponsive,
-    TieBreakerNotReady,
-    TieBreakerRisk,
-    TokensAhead,
-    TooFewVoters,
-    TrackerDown,
-    TrackerPending,
-    UnidentifiedMaster,
-    UpgradeIncomplete,
-    WaitingForPeer,
-    /// A value from a later version, which is kept and shown.
-    #[serde(untagged)]
-    #[display("{_0}")]
-    Unknown(String),
-}
 
 /// The defect behind [`ProblemCode::TieBreakerNotReady`].
 #[derive(Clone, Debug, Display, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -159,12 +72,13 @@ pub struct Problem {
 }
 
 impl Problem {
-    /// A problem of the cluster that concerns no particular VIP, without advice.
-    pub fn new(severity: Severity, code: ProblemCode, message: String) -> Self {
+    /// A problem of the cluster that concerns no particular VIP, without advice, and with the usual
+    /// severity of `code`.
+    pub fn new(code: ProblemCode, message: String) -> Self {
         Self {
+            severity: code.usual_severity(),
             code,
             subcode: None,
-            severity,
             node: None,
             vips: Vec::new(),
             fault: false,
@@ -196,15 +110,7 @@ impl Problem {
 
     /// Whether `node` can hold `vips`, but may not serve their clients.
     pub fn impairs_service(&self) -> bool {
-        let codes = [
-            ProblemCode::ClientCheckFailed,
-            ProblemCode::TrackerDown,
-            ProblemCode::PathDegraded,
-            ProblemCode::ProcessStopped,
-            ProblemCode::ResourceFailed,
-            ProblemCode::ScriptFailed,
-        ];
-        !self.fault && self.severity > Severity::Info && codes.contains(&self.code)
+        !self.fault && self.severity > Severity::Info && self.code.has(ProblemTrait::ImpairsService)
     }
 
     /// The message, preceded by the node and the VIPs.
@@ -247,7 +153,7 @@ impl Problem {
 impl Problem {
     pub(crate) fn example() -> Self {
         let message = "script check is down".to_owned();
-        Self::new(Severity::Warning, ProblemCode::TrackerDown, message)
+        Self::new(ProblemCode::TrackerDown, message)
     }
 }
 

@@ -13,7 +13,7 @@ use hamesh_kernel::thread::lock;
 use hamesh_mesh::transport::HandlerError;
 use hamesh_model::resource_status::longest_stop;
 use hamesh_model::text::summarize_names;
-use hamesh_node::cluster::history::{EventKind, NewEvent, Severity};
+use hamesh_node::cluster::history::{EventCode, NewEvent, Severity};
 use hamesh_node::cluster::rpc::{
     self, Call, CheckText, ExportedConfig, GetRunningText, GetStoredText, RolloutReply,
     RolloutRequest, StageText,
@@ -177,7 +177,7 @@ impl Rollout {
 
         let node = self.inputs.history.node_name();
         let message = format!("refused a configuration from {requester}, because {refusal}");
-        self.record("config_refused", Severity::Warning, node, message);
+        self.record(EventCode::ConfigRefused, Severity::Warning, node, message);
 
         let listing = &refusal.listing;
         format!(
@@ -196,7 +196,7 @@ impl Rollout {
         let names: Vec<_> = scripts.iter().cloned().collect();
         let names = summarize_names(&names);
         let message = format!("ran track_script.{names} to test a configuration from {requester}");
-        self.record_step("config_rehearsed", message);
+        self.record_step(EventCode::ConfigRehearsed, message);
     }
 
     /// Describes this director's state for the node that assesses a trial.
@@ -279,21 +279,21 @@ impl Rollout {
     }
 
     /// Adds a routine step of this node to the history, as an internal event.
-    pub(super) fn record_step(&self, code: &str, message: String) {
+    pub(super) fn record_step(&self, code: EventCode, message: String) {
         let history = &self.inputs.history;
-        let event = NewEvent::new(
-            EventKind::Config,
-            code,
-            Severity::Info,
-            history.node_name(),
-            message,
-        );
+        let event = NewEvent::new(code, Severity::Info, history.node_name(), message);
         history.record(event.internal());
     }
 
     /// Adds a configuration event to the history.
-    pub(super) fn record(&self, code: &str, severity: Severity, subject: &str, message: String) {
-        let event = NewEvent::new(EventKind::Config, code, severity, subject, message);
+    pub(super) fn record(
+        &self,
+        code: EventCode,
+        severity: Severity,
+        subject: &str,
+        message: String,
+    ) {
+        let event = NewEvent::new(code, severity, subject, message);
         self.inputs.history.record(event);
     }
 }

@@ -12,7 +12,7 @@ use hamesh_mesh::transport::HandlerError;
 use hamesh_mesh::wall_now;
 use hamesh_model::digest::digest_of;
 use hamesh_model::text::summarize_names;
-use hamesh_node::cluster::history::Severity;
+use hamesh_node::cluster::history::{EventCode, Severity};
 use hamesh_node::cluster::proposer::ProposalError;
 use hamesh_node::cluster::rpc::{
     Call, CheckText, ExportConfig, ExportedConfig, GetStoredText, GetTrialReport, RolloutReply,
@@ -262,7 +262,12 @@ impl Rollout {
         // The command creates the revision, so any status shows that it has been applied.
         self.commit(Command::StartTrial(Box::new(new)), number, |_| true)
             .await?;
-        self.record("config_applied", Severity::Info, EVENT_SUBJECT, message);
+        self.record(
+            EventCode::ConfigApplied,
+            Severity::Info,
+            EVENT_SUBJECT,
+            message,
+        );
         Ok(number)
     }
 
@@ -347,12 +352,17 @@ impl Rollout {
         match failure {
             None => {
                 let message = format!("revision {revision} is confirmed");
-                self.record("config_confirmed", Severity::Info, EVENT_SUBJECT, message);
+                self.record(
+                    EventCode::ConfigConfirmed,
+                    Severity::Info,
+                    EVENT_SUBJECT,
+                    message,
+                );
             }
             Some(reason) => {
                 let message = format!("revision {revision} was rolled back: {reason}");
                 self.record(
-                    "config_rolled_back",
+                    EventCode::ConfigRolledBack,
                     Severity::Warning,
                     EVENT_SUBJECT,
                     message,

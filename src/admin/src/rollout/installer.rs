@@ -11,7 +11,7 @@ use hamesh_director::rollout::progress::Progress;
 use hamesh_director::rollout::reconciler::{Job, NodeState, Operation, Purpose, Task};
 use hamesh_kernel::thread::lock;
 use hamesh_mesh::transport::HandlerError;
-use hamesh_node::cluster::history::Severity;
+use hamesh_node::cluster::history::{EventCode, Severity};
 use hamesh_node::cluster::quorum::Participants;
 use hamesh_node::cluster::rpc::GetRunningText;
 use hamesh_node::host::privsep::NotAllowed;
@@ -230,21 +230,22 @@ impl Installer<'_> {
                 if is_isolated {
                     let message =
                         format!("undid revision {revision}, because it lost the quorum: {changes}");
-                    self.record("config_restored", message);
+                    self.record(EventCode::ConfigRestored, message);
                 } else {
                     let message = format!("undid revision {revision}: {changes}");
-                    self.rollout.record_step("config_restored", message);
+                    self.rollout.record_step(EventCode::ConfigRestored, message);
                 }
             }
             Purpose::Try | Purpose::Adopt => {
                 tracing::info!(revision, changes, "configuration installed");
                 let message = format!("installed revision {revision}: {changes}");
-                self.rollout.record_step("config_installed", message);
+                self.rollout
+                    .record_step(EventCode::ConfigInstalled, message);
             }
         }
     }
 
-    fn record(&self, code: &str, message: String) {
+    fn record(&self, code: EventCode, message: String) {
         let node = self.rollout.inputs.history.node_name();
         self.rollout.record(code, Severity::Info, node, message);
     }

@@ -42,7 +42,7 @@ use hamesh_node::cluster::power_fencing::task::PowerHandle;
 use hamesh_node::failover::{Failover, FailoverStatus, GateStatus, RejectedEntry};
 use hamesh_node::host::privsep::ScriptFailures;
 use hamesh_node::host::privsep::{self, EditedFile};
-use hamesh_node::problem::{Problem, ProblemCode, Severity};
+use hamesh_node::problem::{Problem, ProblemCode, ProblemTrait, Severity};
 use hamesh_state::codec::{LEVELS, LOG, RECORD, WIRE};
 use hamesh_state::command::{GroupDefinition, NodeId};
 use hamesh_state::state::{Grant, Member, State, Succession};
@@ -406,9 +406,8 @@ impl StatusCollector {
             }
 
             for mut problem in self.history.problems_of(*peer) {
-                // A peer's lack of a quorum is not critical: the side that has one still serves.
-                if problem.code == ProblemCode::NoQuorum {
-                    problem.severity = Severity::Warning;
+                if problem.code.has(ProblemTrait::ConcernsOnlySender) {
+                    problem.severity = problem.severity.min(Severity::Warning);
                 }
                 problems.push(problem);
             }

@@ -9,7 +9,7 @@ use hamesh_director::InstanceStatus;
 use hamesh_fencing::placement::LanReachability;
 use hamesh_kernel::clock::lease_now;
 use hamesh_mesh::transport::FailureCause;
-use hamesh_node::problem::{Problem, ProblemCode, Severity};
+use hamesh_node::problem::{Problem, ProblemTrait, Severity};
 use hamesh_state::command::{NodeId, Role};
 use hamesh_vrrp::router::{State as RouterState, StateKind};
 use std::collections::BTreeSet;
@@ -19,27 +19,6 @@ use std::time::Duration;
 /// A router counts as advertising for this many advertisement intervals after its last packet.
 const ADVERT_TIMEOUT_INTERVALS: u32 = 3;
 
-/// The codes with which a node reports its own [`QuorumObstacle`].
-const OBSTACLE_CODES: [ProblemCode; 4] = [
-    ProblemCode::NoQuorum,
-    ProblemCode::WaitingForPeer,
-    ProblemCode::Rejoining,
-    ProblemCode::LeasePortBlocked,
-];
-
-/// The codes of the problems that can leave a quorum unable to survive the next failure.
-const WEAKNESS_CODES: [ProblemCode; 9] = [
-    ProblemCode::TooFewVoters,
-    ProblemCode::NodeUnreachable,
-    ProblemCode::LeasePortBlocked,
-    ProblemCode::NodeLagging,
-    ProblemCode::RaftStopped,
-    ProblemCode::Rejoining,
-    ProblemCode::DiskFailed,
-    ProblemCode::TieBreakerNotReady,
-    ProblemCode::PowerFencingNotReady,
-];
-
 /// Returns the first of `problems` that explains why the local node has no quorum, or else why
 /// that quorum could end with the next failure.
 pub(super) fn find_quorum_problem<'a>(
@@ -48,12 +27,12 @@ pub(super) fn find_quorum_problem<'a>(
 ) -> Option<&'a Problem> {
     let mut problems = problems.iter();
     if snapshot.quorum_obstacle().is_none() {
-        return problems.find(|problem| WEAKNESS_CODES.contains(&problem.code));
+        return problems.find(|problem| problem.code.has(ProblemTrait::WeakensQuorum));
     }
 
     let local = &snapshot.config.node.name;
     problems.find(|problem| {
-        problem.node.as_ref() == Some(local) && OBSTACLE_CODES.contains(&problem.code)
+        problem.node.as_ref() == Some(local) && problem.code.has(ProblemTrait::BlocksQuorum)
     })
 }
 

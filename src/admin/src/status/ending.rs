@@ -11,7 +11,7 @@ use hamesh_config::InstanceConfig;
 use hamesh_director::InterfaceStatus;
 use hamesh_fencing::tie_breaker;
 use hamesh_node::checks::track::{TrackState, TrackStatus};
-use hamesh_node::problem::ProblemCode;
+use hamesh_node::problem::{ProblemCode, ProblemTrait};
 use hamesh_state::command::NodeId;
 use std::net::IpAddr;
 
@@ -40,6 +40,10 @@ impl Ending {
         let is_configured = |vip: &String| snapshot.config.instances.contains_key(vip);
         if !vips.is_empty() && !vips.iter().any(is_configured) {
             return Self::Obsolete;
+        }
+
+        if !occurrence.problem.code.has(ProblemTrait::Hideable) {
+            return Self::Resolved;
         }
 
         match (&occurrence.problem.code, &occurrence.subject) {
@@ -94,72 +98,8 @@ impl Ending {
                 }
             }
             (ProblemCode::ClientCheckFailed, _) => Self::of_client_check(snapshot, vips),
-            // No other problem hides the remaining ones. A new code needs that decision too.
-            (
-                ProblemCode::AddressConflict
-                | ProblemCode::AdvertsDiscarded
-                | ProblemCode::ArpProxy
-                | ProblemCode::CaRotationNeeded
-                | ProblemCode::ChangeLost
-                | ProblemCode::ChecksBlocked
-                | ProblemCode::CloneRefused
-                | ProblemCode::ConfigBehind
-                | ProblemCode::ConfigDrift
-                | ProblemCode::ConfigNotApplied
-                | ProblemCode::ConfigPending
-                | ProblemCode::ConfigWarning
-                | ProblemCode::CriticalRack
-                | ProblemCode::DiskFailed
-                | ProblemCode::DiskNearlyFull
-                | ProblemCode::ExternalMaster
-                | ProblemCode::ForeignMaster
-                | ProblemCode::FormerDirector
-                | ProblemCode::ForwardingDisabled
-                | ProblemCode::GateDisabled
-                | ProblemCode::HostSetting
-                | ProblemCode::IdentityMismatch
-                | ProblemCode::IncompatibleRouter
-                | ProblemCode::InterfaceDown
-                | ProblemCode::IpvsDisabled
-                | ProblemCode::KeepalivedRunning
-                | ProblemCode::KernelError
-                | ProblemCode::LeasePortBlocked
-                | ProblemCode::LinkDown
-                | ProblemCode::ListenAddressMissing
-                | ProblemCode::LookupFailed
-                | ProblemCode::NoHolder
-                | ProblemCode::NoPriority
-                | ProblemCode::NoStandby
-                | ProblemCode::NodeLagging
-                | ProblemCode::NodeUnreachable
-                | ProblemCode::OffLan
-                | ProblemCode::OldKernel
-                | ProblemCode::OtherRole
-                | ProblemCode::OutOfService
-                | ProblemCode::PathDegraded
-                | ProblemCode::PowerFencingNotReady
-                | ProblemCode::ProcessStopped
-                | ProblemCode::RaftStopped
-                | ProblemCode::Rejoining
-                | ProblemCode::ResourceError
-                | ProblemCode::ResourceFailed
-                | ProblemCode::ResourceNotStopped
-                | ProblemCode::ScriptFailed
-                | ProblemCode::ServersDown
-                | ProblemCode::ServersIgnored
-                | ProblemCode::SupervisorUnresponsive
-                | ProblemCode::TieBreakerNotReady
-                | ProblemCode::TieBreakerRisk
-                | ProblemCode::TokensAhead
-                | ProblemCode::TooFewVoters
-                | ProblemCode::TrackerDown
-                | ProblemCode::TrackerPending
-                | ProblemCode::UnidentifiedMaster
-                | ProblemCode::UpgradeIncomplete
-                | ProblemCode::WaitingForPeer
-                | ProblemCode::Unknown(_),
-                _,
-            ) => Self::Resolved,
+            // Nothing hides the other conditions that share these codes.
+            _ => Self::Resolved,
         }
     }
 

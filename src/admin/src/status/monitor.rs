@@ -17,11 +17,9 @@ use hamesh_kernel::timer::Timer;
 use hamesh_model::text::summarize_names;
 use hamesh_node::cluster::facts::{GroupTokens, INHERITED, LAGGING, SESSION};
 use hamesh_node::cluster::handle::ClusterHandle;
-use hamesh_node::cluster::history::{
-    EventCode, EventKind, InterruptionTracker, NewEvent, OutageTracker,
-};
+use hamesh_node::cluster::history::{EventCode, InterruptionTracker, NewEvent, OutageTracker};
 use hamesh_node::failover::Failover;
-use hamesh_node::problem::{Problem, ProblemCode, Severity};
+use hamesh_node::problem::{Problem, ProblemTrait, Severity};
 use hamesh_state::command::{NodeId, SessionId};
 use jiff::Timestamp;
 use std::collections::{BTreeMap, BTreeSet};
@@ -220,20 +218,13 @@ fn describe_pause(node: &str, pause: Duration, is_too_long: bool) -> NewEvent {
 }
 
 fn pause_event(node: &str, message: String) -> NewEvent {
-    NewEvent::new(
-        EventKind::Node,
-        "node_paused",
-        Severity::Warning,
-        node,
-        message,
-    )
+    NewEvent::new(EventCode::NodePaused, Severity::Warning, node, message)
 }
 
 /// Builds the event for the reversal of another program's changes to IPVS. The log has the details.
 fn describe_repair(node: &str) -> NewEvent {
     NewEvent::new(
-        EventKind::Server,
-        "ipvs_change_reverted",
+        EventCode::IpvsChangeReverted,
         Severity::Warning,
         node,
         "reverted another program's change to IPVS. To drain a server, use `hamesh service drain`",
@@ -375,7 +366,6 @@ impl ProblemTracker {
 
             let problem = old.occurrence.problem;
             let event = NewEvent::new(
-                kind_of(&problem),
                 EventCode::resolved(&problem.code),
                 Severity::Info,
                 node,
@@ -391,10 +381,7 @@ impl ProblemTracker {
 /// How long a problem must last to become an event.
 fn confirmation_time(occurrence: &Occurrence) -> Duration {
     let problem = &occurrence.problem;
-    // A check has already waited for `fall` failures.
-    let is_check =
-        [ProblemCode::TrackerDown, ProblemCode::ClientCheckFailed].contains(&problem.code);
-    if problem.fault || is_check {
+    if problem.fault || problem.code.has(ProblemTrait::Confirmed) {
         return Duration::ZERO;
     }
 
@@ -430,7 +417,7 @@ fn select_notable(problems: &ProblemSet) -> BTreeMap<ProblemId, Occurrence> {
 /// start.
 fn is_notable(occurrence: &Occurrence) -> bool {
     let problem = &occurrence.problem;
-    (problem.severity > Severity::Info || problem.code == ProblemCode::ExternalMaster)
+    (problem.severity > Severity::Info || problem.code.has(ProblemTrait::NotableNotice))
         && occurrence.recording != Recording::Never
 }
 
@@ -446,25 +433,12 @@ fn describe_start(node: &str, problem: &Problem) -> NewEvent {
     };
 
     NewEvent::new(
-        kind_of(problem),
-        &problem.code,
+        EventCode::started(&problem.code),
         problem.severity,
         node,
         message,
     )
     .with_vips(problem.vips.clone())
-}
-
-#[expect(
-    clippy::wildcard_enum_match_arm,
-    reason = "the other codes have no event kind of their own"
-)]
-fn kind_of(problem: &Problem) -> EventKind {
-    match problem.code {
-        ProblemCode::TrackerDown => EventKind::Tracker,
-        ProblemCode::NodeUnreachable => EventKind::Node,
-        _ => EventKind::Problem,
-    }
 }
 
 #[cfg(test)]

@@ -690,8 +690,9 @@ mod tests {
 
     #[test]
     fn problems_are_listed_worst_first_and_otherwise_in_the_daemons_order() {
-        let problem = |severity, message: &str| {
-            Problem::new(severity, ProblemCode::HostSetting, message.to_owned())
+        let problem = |severity, message: &str| Problem {
+            severity,
+            ..Problem::new(ProblemCode::HostSetting, message.to_owned())
         };
         let mut status: Status = healthy_trio();
         status.problems = vec![

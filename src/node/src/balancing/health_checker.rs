@@ -4,7 +4,7 @@
 use super::watchdog::{ARM_INTERVAL, STALL_TIMEOUT, Watchdog};
 use crate::checks::bfd::SessionStatus;
 use crate::cluster::facts::{LOWERED_GROUPS, director_addresses};
-use crate::cluster::history::{EventKind, History, NewEvent, Severity};
+use crate::cluster::history::{EventCode, History, NewEvent, Severity};
 use crate::cluster::leases::anycast_holders;
 use crate::host::notify::NotifyClient;
 use crate::host::privsep::SupervisedAccess;
@@ -645,24 +645,24 @@ fn describe(change: HealthChange, observer: &str) -> NewEvent {
 
     let new_event = |code, severity, message: String| {
         let message = format!("{message} (seen from {observer})");
-        NewEvent::new(EventKind::Server, code, severity, &service, message)
+        NewEvent::new(code, severity, &service, message)
     };
     let event = match server {
         Some(server) if up => {
             let message = format!("real server {server} is up");
-            new_event("server_up", Severity::Info, message)
+            new_event(EventCode::ServerUp, Severity::Info, message)
         }
         Some(server) => {
             let message = format!("real server {server} is down{reason}");
-            new_event("server_down", Severity::Warning, message)
+            new_event(EventCode::ServerDown, Severity::Warning, message)
         }
         None if up => {
             let message = "has enough healthy real servers".to_owned();
-            new_event("service_up", Severity::Info, message)
+            new_event(EventCode::ServiceUp, Severity::Info, message)
         }
         None => {
             let message = "has too few healthy real servers".to_owned();
-            new_event("service_down", Severity::Critical, message)
+            new_event(EventCode::ServiceDown, Severity::Critical, message)
         }
     };
 

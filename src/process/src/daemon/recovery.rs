@@ -9,7 +9,7 @@ use anyhow::{Context, Result};
 use hamesh_config::Config;
 use hamesh_mesh::pki::identity::{NodeRecord, peers, write_members, write_record};
 use hamesh_mesh::wall_now;
-use hamesh_node::cluster::history::{EventKind, NewEvent, Severity};
+use hamesh_node::cluster::history::{EventCode, NewEvent, Severity};
 use hamesh_node::cluster::power_fencing::record::RecordFiles;
 use hamesh_raft::Store;
 use hamesh_state::command::ClusterEpoch;
@@ -73,8 +73,7 @@ pub(super) fn recover(
 
     tracing::warn!(epoch = epoch.counter, ?excluded, "cluster recovered");
     Ok(NewEvent::new(
-        EventKind::Node,
-        "cluster_recovered",
+        EventCode::ClusterRecovered,
         Severity::Warning,
         &record.name,
         "recovered the cluster, and continues it alone",

@@ -17,7 +17,7 @@ use hamesh_kernel::thread::lock;
 use hamesh_mesh::pki::identity::{Identity, Peer, write_record};
 use hamesh_mesh::transport::{HandshakeRefusal, LocalLog, Mesh, PeerConnectivity, PeerRefusal};
 use hamesh_mesh::wall_now;
-use hamesh_node::cluster::history::{EventKind, History, NewEvent, Severity};
+use hamesh_node::cluster::history::{EventCode, History, NewEvent, Severity};
 use hamesh_node::cluster::power_fencing::record::RecordFiles;
 use hamesh_node::cluster::power_fencing::task::PowerHandle;
 use hamesh_node::cluster::proposer::{ProposalError, Proposer};
@@ -464,8 +464,7 @@ impl RefusalHandler {
 
         let message = format!("replaced its log to rejoin the cluster, because {fault}");
         let event = NewEvent::new(
-            EventKind::Node,
-            "node_rejoined",
+            EventCode::NodeRejoined,
             Severity::Warning,
             &node.name,
             message,

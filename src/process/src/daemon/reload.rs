@@ -21,7 +21,7 @@ use hamesh_node::balancing::HealthChecker;
 use hamesh_node::checks::bfd::{Bfd, BfdError};
 use hamesh_node::checks::track::TrackHandle;
 use hamesh_node::cluster::handle::ClusterHandle;
-use hamesh_node::cluster::history::{EventKind, History, NewEvent, Severity};
+use hamesh_node::cluster::history::{EventCode, History, NewEvent, Severity};
 use hamesh_node::cluster::settings::publish_config;
 use hamesh_node::failover::{self, Failover, FailoverError, StaticNetwork};
 use hamesh_node::host::privsep::ReloadStep;
@@ -121,7 +121,7 @@ impl Reloader {
                 // Each start of keepalived.service reloads. Only the command is then recorded.
                 if !changes.is_empty() {
                     let message = format!("reloaded its configuration: {changes}");
-                    self.record("config_reloaded", Severity::Info, message);
+                    self.record(EventCode::ConfigReloaded, Severity::Info, message);
                 }
             }
             Err(error) => {
@@ -130,7 +130,7 @@ impl Reloader {
                     "reload rejected; the running configuration stays in effect"
                 );
                 self.record(
-                    "reload_rejected",
+                    EventCode::ReloadRejected,
                     Severity::Warning,
                     format!("rejected a reload: {error}"),
                 );
@@ -139,9 +139,8 @@ impl Reloader {
     }
 
     /// Adds an event about this node's configuration to the history.
-    pub fn record(&self, code: &str, severity: Severity, message: String) {
+    pub fn record(&self, code: EventCode, severity: Severity, message: String) {
         self.history.record(NewEvent::new(
-            EventKind::Config,
             code,
             severity,
             self.history.node_name(),

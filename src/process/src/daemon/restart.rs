@@ -18,7 +18,7 @@ use hamesh_director::{InstanceChange, lease_definition};
 use hamesh_mesh::pki::identity::RECORD_FILE;
 use hamesh_mesh::transport::{bind_links, lease_address, resolve};
 use hamesh_node::checks::bfd::BfdError;
-use hamesh_node::cluster::history::Severity;
+use hamesh_node::cluster::history::{EventCode, Severity};
 use hamesh_node::failover::FailoverError;
 use hamesh_node::host::privsep::{self, FailedCheck, ReloadStep, Request};
 use hamesh_state::address::{DialAddress, MeshAddress};
@@ -124,7 +124,7 @@ pub(super) async fn wait_for_request(
         if let Err(error) = &result {
             tracing::error!(%error, "restart rejected; the daemon keeps running");
             reloader.record(
-                "restart_rejected",
+                EventCode::RestartRejected,
                 Severity::Warning,
                 format!("rejected a restart: {}", error.summary()),
             );

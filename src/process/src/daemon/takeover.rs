@@ -14,7 +14,7 @@ use anyhow::{Context, Result};
 use hamesh_config::Config;
 use hamesh_fencing::pair::{EpochChange, Takeover, TakeoverCause, may_end_deferral};
 use hamesh_mesh::transport::LocalLog;
-use hamesh_node::cluster::history::{EventKind, History, NewEvent, Severity};
+use hamesh_node::cluster::history::{EventCode, History, NewEvent, Severity};
 use hamesh_node::cluster::registration::PROPOSAL_TIMEOUT;
 use hamesh_node::failover::Failover;
 use hamesh_state::LogStatus;
@@ -26,8 +26,6 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
-/// The event code of a takeover with the tie-breaker.
-const PEER_SILENT: &str = "peer_silent";
 
 /// Carries out each [`EpochChange`].
 pub(super) struct EpochChanges<'a> {
@@ -167,26 +165,28 @@ impl EpochChanges<'_> {
         let state = self.cluster.handle.state();
         let peer = state.peer_of(node).unwrap_or(node);
         let (code, reason) = match takeover.cause {
-            _ if self.has_unusable_log(peer) => ("peer_log_unusable", "cannot use its log"),
-            TakeoverCause::PeerOff => ("peer_fenced", "the fence agent reports as off"),
-            TakeoverCause::PeerSilent => (PEER_SILENT, "was silent while the tie-breaker answered"),
-            TakeoverCause::LogStalled => ("log_stalled", "served no VIP while the log stalled"),
+            _ if self.has_unusable_log(peer) => (EventCode::PeerLogUnusable, "cannot use its log"),
+            TakeoverCause::PeerOff => (EventCode::PeerFenced, "the fence agent reports as off"),
+            TakeoverCause::PeerSilent => (
+                EventCode::PeerSilent,
+                "was silent while the tie-breaker answered",
+            ),
+            TakeoverCause::LogStalled => {
+                (EventCode::LogStalled, "served no VIP while the log stalled")
+            }
         };
 
         let peer = state.node_name(peer);
         let epoch = takeover.epoch.counter;
-        tracing::warn!(peer, epoch, cause = code, "took over from the peer");
+        tracing::warn!(peer, epoch, cause = %code, "took over from the peer");
 
         let message = format!("took over from {peer}, which {reason}");
         let name = state.node_name(node);
-        let event = NewEvent::new(EventKind::Node, code, Severity::Warning, &name, message);
-
         // Each VIP has an event of its own, which already names the silence of the peer.
-        if code == PEER_SILENT {
-            event.internal()
-        } else {
-            event
-        }
+        let is_internal = code == EventCode::PeerSilent;
+
+        let event = NewEvent::new(code, Severity::Warning, &name, message);
+        if is_internal { event.internal() } else { event }
     }
 
     /// Whether `peer` is connected, and has reported a fault of its log.

@@ -12,7 +12,7 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, StatusCode};
 use axum::{Extension, Json};
 use hamesh_config::Config;
-use hamesh_node::cluster::history::{EventKind, NewEvent, Severity};
+use hamesh_node::cluster::history::{EventCode, NewEvent, Severity};
 use jiff::Timestamp;
 use serde::Serialize;
 use tokio::task::spawn_blocking;
@@ -125,8 +125,8 @@ fn describe(
     config: &Config,
 ) -> NewEvent {
     let (code, severity) = match result {
-        Ok(_) => ("command_succeeded", Severity::Info),
-        Err(_) => ("command_failed", Severity::Warning),
+        Ok(_) => (EventCode::CommandSucceeded, Severity::Info),
+        Err(_) => (EventCode::CommandFailed, Severity::Warning),
     };
     let outcome = match result {
         // The output of these two commands must not enter the history.
@@ -181,7 +181,7 @@ fn describe(
     } else {
         format!("command `{command}` from {sender} on {local}: {outcome}")
     };
-    let event = NewEvent::new(EventKind::Command, code, severity, subject, message).with_vips(vips);
+    let event = NewEvent::new(code, severity, subject, message).with_vips(vips);
 
     // A reload that changes something has an event of its own.
     if matches!(command, AdminCommand::Reload | AdminCommand::ForceReload) && result.is_ok() {

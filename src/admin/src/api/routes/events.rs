@@ -241,7 +241,7 @@ impl Cursor {
 mod tests {
     use super::*;
     use futures_util::FutureExt;
-    use hamesh_node::cluster::history::{NewEvent, Severity};
+    use hamesh_node::cluster::history::{EventCode, NewEvent, Severity};
     use hamesh_state::command::NodeId;
 
     #[tokio::test]
@@ -284,14 +284,12 @@ mod tests {
         ] {
             let history = History::detached(NodeId(1), "lb1");
             let record = || {
-                for kind in [EventKind::Node, EventKind::Server, EventKind::Node] {
-                    history.record(NewEvent::new(
-                        kind,
-                        "test",
-                        Severity::Info,
-                        "lb1",
-                        "message",
-                    ));
+                for code in [
+                    EventCode::NodeJoined,
+                    EventCode::ServerUp,
+                    EventCode::NodeJoined,
+                ] {
+                    history.record(NewEvent::new(code, Severity::Info, "lb1", "message"));
                 }
             };
             record();

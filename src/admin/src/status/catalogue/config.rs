@@ -7,7 +7,7 @@ use hamesh_model::text::list_first;
 use hamesh_node::cluster::lost_changes::LostChange;
 use hamesh_node::cluster::settings::SettingKind;
 use hamesh_node::host::keepalived::IGNORED_EDIT_ADVICE;
-use hamesh_node::problem::ProblemCode;
+use hamesh_node::problem::{ProblemCode, Severity};
 use hamesh_state::codec::{FormatLevel, LevelRange};
 use hamesh_state::command::{GroupDefinition, Zone};
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,7 +30,7 @@ pub fn config_drift(setting: &str, nodes_by_value: &BTreeMap<String, Vec<String>
         }
         SettingKind::LeaseSection | SettingKind::Other => MAKE_EQUAL,
     };
-    Occurrence::warning(ProblemCode::ConfigDrift, message).advice(advice)
+    Occurrence::new(ProblemCode::ConfigDrift, message).advice(advice)
 }
 
 fn format_drift(nodes_by_value: &BTreeMap<String, Vec<String>>) -> String {
@@ -54,13 +54,13 @@ pub fn file_drift(settings: &BTreeSet<String>, groups: &[String]) -> Occurrence 
     } else {
         "Run `hamesh config apply` with the intended file"
     };
-    Occurrence::warning(ProblemCode::ConfigDrift, message).advice(advice)
+    Occurrence::new(ProblemCode::ConfigDrift, message).advice(advice)
 }
 
 pub fn name_mismatch(remote: &str, holder: &str, address: IpAddr) -> Occurrence {
     let message =
         format!("{holder} holds {address} under the name {remote}, so this node cannot take over");
-    Occurrence::warning(ProblemCode::ConfigDrift, message).advice("Use the same name on all nodes")
+    Occurrence::new(ProblemCode::ConfigDrift, message).advice("Use the same name on all nodes")
 }
 
 pub fn definition_mismatch(
@@ -73,7 +73,7 @@ pub fn definition_mismatch(
         format_definition(candidate),
         format_definition(holder)
     );
-    Occurrence::warning(ProblemCode::ConfigDrift, message)
+    Occurrence::new(ProblemCode::ConfigDrift, message)
         .advice(MAKE_EQUAL)
         .on_node(node)
 }
@@ -95,14 +95,14 @@ fn format_definition(definition: &GroupDefinition) -> String {
 
 pub fn reload_rejected() -> Occurrence {
     let message = "rejected its last reload, and still runs the previous configuration";
-    Occurrence::warning(ProblemCode::ConfigNotApplied, message)
+    Occurrence::new(ProblemCode::ConfigNotApplied, message)
         .advice("Run `hamesh reload` there, which prints the reason")
         .recording(Recording::Never)
 }
 
 pub fn not_reloaded(path: &Path) -> Occurrence {
     let message = format!("{} was edited but not reloaded", path.display());
-    Occurrence::warning(ProblemCode::ConfigNotApplied, message)
+    Occurrence::new(ProblemCode::ConfigNotApplied, message)
         .advice("Run `hamesh reload` there, or undo the edit")
 }
 
@@ -111,7 +111,7 @@ pub fn lease_edited(path: &Path) -> Occurrence {
         "[lease] in {} was edited, but is not in effect",
         path.display()
     );
-    Occurrence::warning(ProblemCode::ConfigNotApplied, message).advice(LEASE_ADVICE)
+    Occurrence::new(ProblemCode::ConfigNotApplied, message).advice(LEASE_ADVICE)
 }
 
 pub fn edit_ignored(path: &Path) -> Occurrence {
@@ -119,25 +119,25 @@ pub fn edit_ignored(path: &Path) -> Occurrence {
         "{} was edited, but this node reads only cluster.toml",
         path.display()
     );
-    Occurrence::warning(ProblemCode::ConfigNotApplied, message).advice(IGNORED_EDIT_ADVICE)
+    Occurrence::new(ProblemCode::ConfigNotApplied, message).advice(IGNORED_EDIT_ADVICE)
 }
 
 pub fn config_warning(warning: &Diagnostic) -> Occurrence {
-    Occurrence::info(ProblemCode::ConfigWarning, warning.summary())
+    Occurrence::new(ProblemCode::ConfigWarning, warning.summary())
 }
 
 pub fn revision_pending(number: u64) -> Occurrence {
     let message = format!("configuration revision {number} is pending and may be rolled back");
-    Occurrence::info(ProblemCode::ConfigPending, message).advice("See `hamesh config history`")
+    Occurrence::new(ProblemCode::ConfigPending, message).advice("See `hamesh config history`")
 }
 
 pub fn revision_behind(error: String) -> Occurrence {
-    Occurrence::warning(ProblemCode::ConfigBehind, error)
+    Occurrence::new(ProblemCode::ConfigBehind, error)
         .advice("It retries until the cause is corrected")
 }
 
 pub fn change_lost(change: LostChange) -> Occurrence {
-    Occurrence::warning(ProblemCode::ChangeLost, change.to_string()).advice(change.advice)
+    Occurrence::new(ProblemCode::ChangeLost, change.to_string()).advice(change.advice)
 }
 
 pub fn upgrade_not_finalized(level: FormatLevel, upgraded: &[String]) -> Occurrence {
@@ -145,7 +145,7 @@ pub fn upgrade_not_finalized(level: FormatLevel, upgraded: &[String]) -> Occurre
         "the cluster uses format level {level}, and a newer level is supported by {}",
         upgraded.join(", ")
     );
-    Occurrence::info(ProblemCode::UpgradeIncomplete, message)
+    Occurrence::new(ProblemCode::UpgradeIncomplete, message)
         .advice("Once all nodes run the new version, run `hamesh upgrade --finalize`")
 }
 
@@ -154,14 +154,16 @@ pub fn format_unsupported(node: String, level: FormatLevel, supported: LevelRang
         "{node} cannot follow the Raft log: it supports format {supported}, but the cluster uses \
          level {level}"
     );
-    Occurrence::warning(ProblemCode::UpgradeIncomplete, message)
+    Occurrence::new(ProblemCode::UpgradeIncomplete, message)
+        .severity(Severity::Warning)
         .advice(format!("Upgrade hamesh on {node}"))
         .about(Subject::Peer(node))
 }
 
 pub fn upgrade_refused() -> Occurrence {
     let message = "has refused an upgrade, so the installed version may not start after a reboot";
-    Occurrence::warning(ProblemCode::UpgradeIncomplete, message)
+    Occurrence::new(ProblemCode::UpgradeIncomplete, message)
+        .severity(Severity::Warning)
         .advice("Run `hamesh upgrade` there, which prints the reason or completes the upgrade")
         .recording(Recording::Never)
 }

@@ -15,7 +15,7 @@ pub const MAKE_ROOM: &str =
 pub fn disk_failed(fault: DiskFault) -> Occurrence {
     let message =
         format!("cannot write its Raft log, so it renews leases but does not vote: {fault}");
-    Occurrence::warning(ProblemCode::DiskFailed, message)
+    Occurrence::new(ProblemCode::DiskFailed, message)
         .advice(
             "Check `dmesg` and `df` there. The node resumes when the file system works, and \
              cannot start before. Restart hamesh only after a new mount",
@@ -25,7 +25,7 @@ pub fn disk_failed(fault: DiskFault) -> Occurrence {
 
 pub fn data_dir_unwritable(error: &str) -> Occurrence {
     let message = format!("cannot create a file in its data directory: {error}");
-    Occurrence::warning(ProblemCode::DiskFailed, message)
+    Occurrence::new(ProblemCode::DiskFailed, message)
         .advice(
             "If the directory has another owner, run `hamesh upgrade` there, which gives it \
              back to the daemon. Otherwise check its mode, and `df -i`",
@@ -38,30 +38,30 @@ pub fn disk_slow(write_time: Duration) -> Occurrence {
         "its disk is slow, which delays moves and commands: a write takes {:.1} s",
         write_time.as_secs_f64()
     );
-    Occurrence::warning(ProblemCode::DiskSlow, message)
+    Occurrence::new(ProblemCode::DiskSlow, message)
         .advice("Reduce the load on that disk, or move node.data_dir to a faster one")
         .summary("its disk is slow")
 }
 
 pub fn disk_nearly_full() -> Occurrence {
     let message = "the file system of its data directory is nearly full";
-    Occurrence::warning(ProblemCode::DiskNearlyFull, message).advice(MAKE_ROOM)
+    Occurrence::new(ProblemCode::DiskNearlyFull, message).advice(MAKE_ROOM)
 }
 
 pub fn supervisor_unresponsive() -> Occurrence {
     let message = "its supervisor does not respond, so no script can start";
-    Occurrence::warning(ProblemCode::SupervisorUnresponsive, message)
+    Occurrence::new(ProblemCode::SupervisorUnresponsive, message)
         .advice("Drain the node, and kill and start hamesh there")
 }
 
 pub fn claim_failed(error: &ClaimError) -> Occurrence {
     let message = format!("could not bring the VIP up: {error}");
-    Occurrence::warning(ProblemCode::KernelError, message).about(Subject::Claim)
+    Occurrence::new(ProblemCode::KernelError, message).about(Subject::Claim)
 }
 
 pub fn removal_failed() -> Occurrence {
     let message = "cannot remove addresses; the gate blocks their traffic";
-    Occurrence::warning(ProblemCode::KernelError, message)
+    Occurrence::new(ProblemCode::KernelError, message)
 }
 
 /// The messages of the director contain their advice.
@@ -76,7 +76,7 @@ pub fn director_problem(problem: &DirectorProblem) -> Occurrence {
             (ProblemCode::ConfigDrift, Subject::Address(*address))
         }
     };
-    Occurrence::warning(code, problem.to_string()).about(subject)
+    Occurrence::new(code, problem.to_string()).about(subject)
 }
 
 /// `error` describes the attempt to add one route or rule, and `others` counts the remaining ones.
@@ -85,26 +85,26 @@ pub fn routing_rejected(error: &str, others: usize) -> Occurrence {
         0 => format!("cannot {error}"),
         _ => format!("cannot {error}. The kernel also rejects {others} more"),
     };
-    Occurrence::warning(ProblemCode::KernelError, message)
+    Occurrence::new(ProblemCode::KernelError, message)
         .advice("Correct the entry, or make its gateway reachable. hamesh keeps retrying")
         .about(Subject::Routing)
 }
 
 pub fn gate_disabled() -> Occurrence {
     let message = "THE GATE IS OFF: its VIPs are not fenced";
-    Occurrence::warning(ProblemCode::GateDisabled, message)
+    Occurrence::new(ProblemCode::GateDisabled, message)
 }
 
 pub fn gate_flushable() -> Occurrence {
     let message = "Linux before 6.9 lets other processes flush the gate. \
      hamesh restores it only while it is running";
-    Occurrence::info(ProblemCode::OldKernel, message)
+    Occurrence::new(ProblemCode::OldKernel, message)
 }
 
 pub fn announcements_not_gated() -> Occurrence {
     let message = "Linux before 5.16 cannot gate gratuitous ARP and NDP. \
      hamesh checks the lease before sending them";
-    Occurrence::info(ProblemCode::OldKernel, message)
+    Occurrence::new(ProblemCode::OldKernel, message)
 }
 
 pub fn host_finding(finding: &HostFinding) -> Occurrence {
@@ -122,7 +122,8 @@ pub fn host_finding(finding: &HostFinding) -> Occurrence {
         (Severity::Info, ProblemCode::HostSetting)
     };
 
-    Occurrence::new(severity, code, finding.to_string())
+    Occurrence::new(code, finding.to_string())
+        .severity(severity)
         .advice(finding.advice())
         .about(Subject::Host(finding.clone()))
 }

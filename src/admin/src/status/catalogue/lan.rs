@@ -5,7 +5,7 @@ use hamesh_config::mismatch_advice;
 use hamesh_director::HostError;
 use hamesh_model::address::Mac;
 use hamesh_model::text::quote_arguments;
-use hamesh_node::problem::ProblemCode;
+use hamesh_node::problem::{ProblemCode, Severity};
 use hamesh_state::address::Family;
 use hamesh_vrrp::advert::Discard;
 use hamesh_vrrp::mismatch::Mismatch;
@@ -24,7 +24,7 @@ pub fn interface_down(name: String, family: Family) -> Occurrence {
             "IPv4"
         }
     );
-    Occurrence::warning(ProblemCode::InterfaceDown, message)
+    Occurrence::new(ProblemCode::InterfaceDown, message)
         .resolution(format!("interface {name} is no longer down"))
         .about(Subject::PrimaryInterface { name, family })
         .fault()
@@ -32,14 +32,14 @@ pub fn interface_down(name: String, family: Family) -> Occurrence {
 
 pub fn interface_missing(name: String) -> Occurrence {
     let message = format!("interface {name} does not exist");
-    Occurrence::warning(ProblemCode::InterfaceDown, message)
+    Occurrence::new(ProblemCode::InterfaceDown, message)
         .about(Subject::Interface(name))
         .fault()
 }
 
 pub fn interface_unusable(name: String, error: &HostError) -> Occurrence {
     let message = format!("interface {name} cannot be used: {error}");
-    Occurrence::warning(ProblemCode::InterfaceDown, message)
+    Occurrence::new(ProblemCode::InterfaceDown, message)
         .advice(
             "Check that it has the VIP's address family, and a MAC address if `virtual_mac` is \
              set. hamesh keeps retrying",
@@ -50,7 +50,7 @@ pub fn interface_unusable(name: String, error: &HostError) -> Occurrence {
 
 pub fn secondary_interface_down(name: String) -> Occurrence {
     let message = format!("secondary interface {name} is down or does not exist");
-    Occurrence::warning(ProblemCode::InterfaceDown, message)
+    Occurrence::new(ProblemCode::InterfaceDown, message)
         .resolution(format!("interface {name} is no longer down"))
         .about(Subject::SecondaryInterface(name))
         .fault()
@@ -62,14 +62,14 @@ pub fn off_lan(interface: String, peer: &str) -> Occurrence {
          network. Connect {interface} to the LAN of {peer}, set mode = \"routed\", or remove this \
          node's priority"
     );
-    Occurrence::warning(ProblemCode::OffLan, message)
+    Occurrence::new(ProblemCode::OffLan, message)
         .about(Subject::Interface(interface))
         .fault()
 }
 
 pub fn no_adverts(holder: String) -> Occurrence {
     let message = format!("receives no advertisements from the holder {holder}");
-    Occurrence::warning(ProblemCode::HolderUnreachable, message)
+    Occurrence::new(ProblemCode::HolderUnreachable, message)
         .advice("Check that VRRP (IP protocol 112) is not blocked, or run `hamesh doctor`")
         .about(Subject::Peer(holder))
 }
@@ -99,12 +99,12 @@ pub fn holder_unreachable(
             quote_arguments(&[vip], &["--to", standby])
         )
     };
-    Occurrence::warning(ProblemCode::HolderUnreachable, message).advice(advice)
+    Occurrence::new(ProblemCode::HolderUnreachable, message).advice(advice)
 }
 
 pub fn adverts_discarded(sender: IpAddr, reason: Discard) -> Occurrence {
     let message = format!("discarding advertisements from {sender}: {reason}");
-    Occurrence::warning(ProblemCode::AdvertsDiscarded, message)
+    Occurrence::new(ProblemCode::AdvertsDiscarded, message)
         .advice("Check that router's VRID and configuration")
         .summary("discarding advertisements")
 }
@@ -114,7 +114,7 @@ pub fn incompatible_router(sender: IpAddr, mismatch: Mismatch) -> Occurrence {
         "stays BACKUP, because the external router {sender} has other VRRP settings and would not \
          yield"
     );
-    Occurrence::warning(ProblemCode::IncompatibleRouter, message)
+    Occurrence::new(ProblemCode::IncompatibleRouter, message)
         .advice(format!(
             "To agree with that router, {}",
             mismatch_advice(mismatch)
@@ -127,7 +127,7 @@ pub fn address_conflict(mac: Mac, address: IpAddr) -> Occurrence {
         "CONFLICT: the host with MAC {} also uses {address}",
         format_mac(mac)
     );
-    Occurrence::critical(ProblemCode::AddressConflict, message)
+    Occurrence::new(ProblemCode::AddressConflict, message)
         .advice(format!(
             "Remove the address from that host, with {STOP_KEEPALIVED} if keepalived has \
              added it. This problem ends 10 s after the last reply of that host"
@@ -137,7 +137,7 @@ pub fn address_conflict(mac: Mac, address: IpAddr) -> Occurrence {
 
 pub fn answers_without_lease(node: String) -> Occurrence {
     let message = format!("CONFLICT: the host of {node} answers for the VIP without a lease");
-    Occurrence::critical(ProblemCode::AddressConflict, message)
+    Occurrence::new(ProblemCode::AddressConflict, message)
         .advice(stop_keepalived_advice(&node))
         .about(Subject::Peer(node))
 }
@@ -153,7 +153,8 @@ pub fn outdated_arp_entry(node: String) -> Occurrence {
     let message = format!(
         "a switch answers ARP or NDP for the VIP with the MAC address of {node}, which is absent"
     );
-    Occurrence::warning(ProblemCode::ArpProxy, message)
+    Occurrence::new(ProblemCode::ArpProxy, message)
+        .severity(Severity::Warning)
         .advice(format!(
             "Clients that use its answer cannot reach the VIP. Remove that entry from the \
              switch. If the host of {node} is up, run {STOP_KEEPALIVED} there"
@@ -166,7 +167,7 @@ pub fn arp_proxy(mac: Mac) -> Occurrence {
         "the device with MAC {} answers ARP or NDP for the VIP and for other hosts",
         format_mac(mac)
     );
-    Occurrence::info(ProblemCode::ArpProxy, message)
+    Occurrence::new(ProblemCode::ArpProxy, message)
         .advice("Clients that use its answer reach the VIP only if it forwards their packets")
 }
 
@@ -184,7 +185,7 @@ pub fn external_master(
 
     if has_holder {
         let message = format!("FOREIGN MASTER: {message}");
-        return Occurrence::warning(ProblemCode::ForeignMaster, message)
+        return Occurrence::new(ProblemCode::ForeignMaster, message)
             .advice(format!(
                 "The cluster also holds the VIP, so both may answer for it. If that router is \
                  keepalived, run {STOP_KEEPALIVED} there"
@@ -192,7 +193,7 @@ pub fn external_master(
             .summary("an external router and the cluster are both MASTER");
     }
 
-    let occurrence = Occurrence::info(ProblemCode::ExternalMaster, message)
+    let occurrence = Occurrence::new(ProblemCode::ExternalMaster, message)
         .summary("only an external router is MASTER");
     if accepted {
         occurrence.advice("The cluster leaves the VIP to it")
@@ -203,7 +204,8 @@ pub fn external_master(
 
 pub fn keepalived_on_member(node: String, sender: IpAddr) -> Occurrence {
     let message = format!("the host of {node} ({sender}) runs keepalived instead of hamesh");
-    Occurrence::warning(ProblemCode::ExternalMaster, message)
+    Occurrence::new(ProblemCode::ExternalMaster, message)
+        .severity(Severity::Warning)
         .advice(format!(
             "Run `hamesh token` on a director, and `hamesh migrate TOKEN` on {node}. If {node} \
              still has its data directory, stop keepalived and start hamesh there instead. A \
@@ -216,7 +218,8 @@ pub fn external_director(master: IpAddr) -> Occurrence {
     let message = format!(
         "the gate drops the connections that the external MASTER {master} forwards to this host"
     );
-    Occurrence::warning(ProblemCode::ExternalMaster, message)
+    Occurrence::new(ProblemCode::ExternalMaster, message)
+        .severity(Severity::Warning)
         .advice("Migrate that host, or stop the real server here until then")
         .about(Subject::Address(master))
 }
@@ -224,7 +227,7 @@ pub fn external_director(master: IpAddr) -> Occurrence {
 pub fn addresses_unserved(master: IpAddr, addresses: &str) -> Occurrence {
     let message =
         format!("no owner for {addresses}, which the external MASTER {master} does not advertise");
-    Occurrence::critical(ProblemCode::NoHolder, message)
+    Occurrence::new(ProblemCode::NoHolder, message)
         .advice(format!(
             "Give that router the same addresses, or run {STOP_KEEPALIVED} there"
         ))
@@ -236,5 +239,5 @@ pub fn unidentified_master(sender: IpAddr, priority: u8, members: &[String]) -> 
         "{sender} advertises priority {priority}, and may be an external router or the member {}",
         members.join(" or ")
     );
-    Occurrence::info(ProblemCode::UnidentifiedMaster, message)
+    Occurrence::new(ProblemCode::UnidentifiedMaster, message)
 }

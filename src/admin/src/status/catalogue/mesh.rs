@@ -19,7 +19,7 @@ pub fn node_unreachable(node: &str, failure: &ConnectFailure, is_joining: bool) 
         Recording::Normal
     };
     let message = format!("cannot reach {node}{}", format_cause(failure));
-    Occurrence::warning(ProblemCode::NodeUnreachable, message)
+    Occurrence::new(ProblemCode::NodeUnreachable, message)
         .advice(connection::advice(failure))
         .about(Subject::Peer(node.to_owned()))
         .peers(vec![node.to_owned()])
@@ -43,7 +43,7 @@ pub fn unreachable(
     }
     message += &format_cause(failure);
 
-    Occurrence::warning(ProblemCode::NodeUnreachable, message)
+    Occurrence::new(ProblemCode::NodeUnreachable, message)
         .advice(connection::advice(failure))
         .on_node(node)
         .peers(reporters)
@@ -52,7 +52,7 @@ pub fn unreachable(
 /// Replaces [`unreachable()`] if this node reaches no other host on `interface` either.
 pub fn unreachable_like_others(node: &str, reporters: Vec<String>, interface: &str) -> Occurrence {
     let message = format!("is unreachable, as are all other hosts on {interface}");
-    Occurrence::warning(ProblemCode::NodeUnreachable, message)
+    Occurrence::new(ProblemCode::NodeUnreachable, message)
         .advice(format!(
             "Check the cable and the switch port of this host first, because {node} may be \
              serving. Then check the power of {node}"
@@ -76,7 +76,7 @@ fn format_cause(failure: &ConnectFailure) -> String {
 pub fn lease_port_blocked(nodes: Vec<String>, port: u16) -> Occurrence {
     let describe = |names: &str| {
         let message = format!("cannot reach the lease port of {names}");
-        Occurrence::warning(ProblemCode::LeasePortBlocked, message)
+        Occurrence::new(ProblemCode::LeasePortBlocked, message)
             .advice(format!("Open UDP {port} in both directions"))
     };
     let describe_part = |node: &String| {
@@ -92,7 +92,7 @@ pub fn lease_port_blocked(nodes: Vec<String>, port: u16) -> Occurrence {
 
 pub fn no_lease_quorum(port: u16) -> Occurrence {
     let message = format!("cannot renew leases, because it reaches no quorum on UDP port {port}");
-    Occurrence::warning(ProblemCode::LeasePortBlocked, message)
+    Occurrence::new(ProblemCode::LeasePortBlocked, message)
         .about(Subject::Lease)
         .resolution("can renew leases again")
         .consequence()
@@ -104,7 +104,7 @@ pub fn link_down(number: usize, address: SocketAddr, nodes: Vec<String>) -> Occu
             "receives nothing from {names} on link {number} ({})",
             address.ip()
         );
-        Occurrence::warning(ProblemCode::LinkDown, message).advice(format!(
+        Occurrence::new(ProblemCode::LinkDown, message).advice(format!(
             "Check that network, and that UDP {} and {} are open on it",
             address.port(),
             lease_address(address).port()
@@ -126,26 +126,26 @@ pub fn link_down(number: usize, address: SocketAddr, nodes: Vec<String>) -> Occu
 
 pub fn listen_address_missing(address: IpAddr) -> Occurrence {
     let message = format!("no interface has the address {address} of node.listen");
-    Occurrence::warning(ProblemCode::ListenAddressMissing, message)
+    Occurrence::new(ProblemCode::ListenAddressMissing, message)
         .advice(ASSIGN_ADDRESS)
         .about(Subject::Address(address))
 }
 
 pub fn clone_refused(node: &str, address: SocketAddr) -> Occurrence {
     let message = format!("refused a clone of {node} at {address}");
-    Occurrence::warning(ProblemCode::CloneRefused, message)
+    Occurrence::new(ProblemCode::CloneRefused, message)
         .advice("Stop hamesh on that machine and erase its data directory")
         .about(Subject::Peer(node.to_owned()))
 }
 
 pub fn ca_rotation_incomplete() -> Occurrence {
     let message = "still trusts the old CA, because a CA rotation is incomplete";
-    Occurrence::warning(ProblemCode::CaRotationNeeded, message)
+    Occurrence::new(ProblemCode::CaRotationNeeded, message)
         .advice("Run `hamesh ca rotate` on a director")
 }
 
 pub fn role_mismatch(joined: Role) -> Occurrence {
     let message = format!("node.role differs from the role that the node joined with ({joined})");
-    Occurrence::warning(ProblemCode::IdentityMismatch, message)
+    Occurrence::new(ProblemCode::IdentityMismatch, message)
         .advice("Rejoin the node to change its role")
 }

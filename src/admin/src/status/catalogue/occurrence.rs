@@ -104,9 +104,9 @@ pub(crate) enum Recording {
 }
 
 impl Occurrence {
-    pub(super) fn new(severity: Severity, code: ProblemCode, message: impl Into<String>) -> Self {
+    pub(super) fn new(code: ProblemCode, message: impl Into<String>) -> Self {
         Self {
-            problem: Problem::new(severity, code, message.into()),
+            problem: Problem::new(code, message.into()),
             subject: Subject::Node,
             recording: Recording::Normal,
             summary: None,
@@ -115,16 +115,10 @@ impl Occurrence {
         }
     }
 
-    pub(super) fn info(code: ProblemCode, message: impl Into<String>) -> Self {
-        Self::new(Severity::Info, code, message)
-    }
-
-    pub(super) fn warning(code: ProblemCode, message: impl Into<String>) -> Self {
-        Self::new(Severity::Warning, code, message)
-    }
-
-    pub(super) fn critical(code: ProblemCode, message: impl Into<String>) -> Self {
-        Self::new(Severity::Critical, code, message)
+    /// Replaces the usual severity of the code.
+    pub(super) fn severity(mut self, severity: Severity) -> Self {
+        self.problem.severity = severity;
+        self
     }
 
     pub(super) fn advice(mut self, advice: impl Into<String>) -> Self {

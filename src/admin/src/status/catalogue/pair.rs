@@ -34,7 +34,7 @@ pub(super) const WAIT: &str = "That takes up to one lease duration and a few sec
 
 pub fn waiting_for_peer(peer: &str, is_ready: bool) -> Occurrence {
     let message = format!("does not serve, because it has not reached {peer} since it booted");
-    Occurrence::critical(ProblemCode::WaitingForPeer, message)
+    Occurrence::new(ProblemCode::WaitingForPeer, message)
         .advice(format!(
             "Start or reconnect {peer}{}. If it is certainly not serving, run `hamesh recover`",
             if is_ready { ", or power it off" } else { "" }
@@ -46,7 +46,7 @@ pub fn waiting_for_peer(peer: &str, is_ready: bool) -> Occurrence {
 
 pub fn powering_off(peer: &str) -> Occurrence {
     let message = format!("is powering off {peer} in order to take over");
-    Occurrence::critical(ProblemCode::WaitingForPeer, message)
+    Occurrence::new(ProblemCode::WaitingForPeer, message)
         .advice(format!(
             "If the agent keeps failing, make sure that {peer} is off and run `hamesh recover`"
         ))
@@ -57,7 +57,7 @@ pub fn powering_off(peer: &str) -> Occurrence {
 
 pub fn power_fencing_failed(error: &str) -> Occurrence {
     let message = format!("power fencing has failed: {error}");
-    Occurrence::warning(ProblemCode::PowerFencingNotReady, message)
+    Occurrence::new(ProblemCode::PowerFencingNotReady, message)
         .advice(REPAIR_AGENT)
         .about(Subject::FenceAgent)
 }
@@ -67,14 +67,14 @@ pub fn power_fencing_inactive(peer: &str) -> Occurrence {
         "power fencing is inactive: it needs a cluster of exactly two directors, this node and \
          {peer}, and no tie-breaker"
     );
-    Occurrence::info(ProblemCode::ConfigWarning, message)
+    Occurrence::new(ProblemCode::ConfigWarning, message)
 }
 
 pub fn peer_without_power_fencing(peer: &str) -> Occurrence {
     let message = format!(
         "cannot take over from {peer}, which has not confirmed that it uses power fencing too"
     );
-    Occurrence::warning(ProblemCode::PowerFencingNotReady, message)
+    Occurrence::new(ProblemCode::PowerFencingNotReady, message)
         .advice(format!(
             "Add [power_fencing] to hamesh.toml on {peer}, and reload"
         ))
@@ -84,7 +84,7 @@ pub fn peer_without_power_fencing(peer: &str) -> Occurrence {
 pub fn agent_unverified(peer: &str) -> Occurrence {
     let message =
         format!("cannot take over from {peer} until the fence agent has reported it as on");
-    Occurrence::warning(ProblemCode::PowerFencingNotReady, message).advice(REPAIR_AGENT)
+    Occurrence::new(ProblemCode::PowerFencingNotReady, message).advice(REPAIR_AGENT)
 }
 
 pub fn tie_breaker_defect(address: IpAddr, defect: Defect) -> Occurrence {
@@ -154,7 +154,7 @@ pub fn tie_breaker_pending(choice: TieBreakerChoice, is_suspended: bool) -> Occu
 }
 
 fn tie_breaker_not_ready(host: impl Display, message: String) -> Occurrence {
-    Occurrence::warning(ProblemCode::TieBreakerNotReady, message)
+    Occurrence::new(ProblemCode::TieBreakerNotReady, message)
         .resolution(format!("the tie-breaker {host} has passed its test"))
 }
 
@@ -163,14 +163,14 @@ pub fn tie_breaker_risk(address: IpAddr, risk: SplitRisk) -> Occurrence {
         "the tie-breaker {address} could answer on both sides of a split LAN, because {risk}. \
          Both directors would then serve"
     );
-    Occurrence::info(ProblemCode::TieBreakerRisk, message)
+    Occurrence::new(ProblemCode::TieBreakerRisk, message)
         .advice("A witness or power fencing has no such risk")
 }
 
 pub fn former_director(mac: &str) -> Occurrence {
     let message =
         format!("a director that was replaced or removed still runs, at the MAC address {mac}");
-    Occurrence::warning(ProblemCode::FormerDirector, message).advice(
+    Occurrence::new(ProblemCode::FormerDirector, message).advice(
         "It can serve with its old configuration. On that host, stop and disable hamesh, \
          and erase its data directory",
     )
@@ -208,7 +208,8 @@ pub fn no_takeover(peer: &str, cause: TakeoverObstacle, is_refused: bool) -> Occ
         TakeoverObstacle::WaitIncomplete => WAIT,
     };
 
-    Occurrence::new(severity, ProblemCode::WaitingForPeer, message)
+    Occurrence::new(ProblemCode::WaitingForPeer, message)
+        .severity(severity)
         .advice(advice)
         .about(Subject::Peer(peer.to_owned()))
         .summary(format!("waits for {peer}"))

@@ -37,7 +37,7 @@ pub enum RackRemedy {
 
 /// The forms of a node's lack of a quorum, which are all one problem.
 fn lost_quorum(message: impl Into<String>) -> Occurrence {
-    Occurrence::critical(ProblemCode::NoQuorum, message)
+    Occurrence::new(ProblemCode::NoQuorum, message)
         .summary("no quorum")
         .resolution("has a quorum again")
 }
@@ -121,7 +121,7 @@ pub fn address_changed() -> Occurrence {
 
 pub fn lease_expired() -> Occurrence {
     let message = "has stopped serving, because it cannot renew its lease without a quorum";
-    Occurrence::critical(ProblemCode::NoQuorum, message)
+    Occurrence::new(ProblemCode::NoQuorum, message)
         .consequence()
         .recording(Recording::Never)
 }
@@ -133,7 +133,7 @@ pub fn rejoining(fault: LogFault) -> Occurrence {
         Recording::Normal
     };
     let message = format!("neither votes nor serves until it has rejoined, because {fault}");
-    Occurrence::warning(ProblemCode::Rejoining, message)
+    Occurrence::new(ProblemCode::Rejoining, message)
         .advice(
             "That takes seconds if the other voters have a quorum. If they cannot form one, \
              run `hamesh recover` on one director. If they no longer list this node, move its \
@@ -144,7 +144,7 @@ pub fn rejoining(fault: LogFault) -> Occurrence {
 
 pub fn raft_stopped(node: &str, cause: &str) -> Occurrence {
     let message = format!("cannot vote, because Raft has stopped: {cause}");
-    Occurrence::warning(ProblemCode::RaftStopped, message)
+    Occurrence::new(ProblemCode::RaftStopped, message)
         .advice("Restart hamesh there. If the error persists, rejoin the node")
         .on_node(node)
 }
@@ -152,7 +152,7 @@ pub fn raft_stopped(node: &str, cause: &str) -> Occurrence {
 pub fn node_lagging(node: &str) -> Occurrence {
     let message =
         "does not follow the Raft log, so it can neither take over a VIP nor help with a failover";
-    Occurrence::warning(ProblemCode::NodeLagging, message)
+    Occurrence::new(ProblemCode::NodeLagging, message)
         .advice("Check its disk and its log. It catches up by itself once the cause is corrected")
         .on_node(node)
 }
@@ -187,13 +187,13 @@ pub fn too_few_voters(remedy: VoterRemedy, last_voter: Option<String>) -> Occurr
         }
         VoterRemedy::ReturnOrRemove(absent) => &advise_return(&absent, &absent),
     };
-    Occurrence::warning(ProblemCode::TooFewVoters, message).advice(advice)
+    Occurrence::new(ProblemCode::TooFewVoters, message).advice(advice)
 }
 
 /// `absent` are the unreachable members, which need not be among the `unusable` voters.
 pub fn no_failure_margin(unusable: &[String], absent: &[String]) -> Occurrence {
     let message = "one more failure of a voter takes all VIPs down";
-    Occurrence::warning(ProblemCode::TooFewVoters, message).advice(advise_return(unusable, absent))
+    Occurrence::new(ProblemCode::TooFewVoters, message).advice(advise_return(unusable, absent))
 }
 
 fn advise_return(unusable: &[String], absent: &[String]) -> String {
@@ -215,7 +215,7 @@ fn advise_return(unusable: &[String], absent: &[String]) -> String {
 
 pub fn no_failover(unusable: &[String]) -> Occurrence {
     let message = "only an heir can take over a VIP, because too few voters follow the Raft log";
-    Occurrence::warning(ProblemCode::TooFewVoters, message)
+    Occurrence::new(ProblemCode::TooFewVoters, message)
         .advice(format!("Bring {} back into service", unusable.join(", ")))
         .consequence()
 }
@@ -237,7 +237,9 @@ pub fn critical_rack(rack: &str, is_declared: bool, remedy: RackRemedy) -> Occur
         );
         (Severity::Info, advice)
     };
-    Occurrence::new(severity, ProblemCode::CriticalRack, message).advice(advice)
+    Occurrence::new(ProblemCode::CriticalRack, message)
+        .severity(severity)
+        .advice(advice)
 }
 
 pub fn tokens_ahead(start: WallTime) -> Occurrence {
@@ -246,6 +248,7 @@ pub fn tokens_ahead(start: WallTime) -> Occurrence {
          before {}",
         humantime::format_rfc3339_seconds(UNIX_EPOCH + start)
     );
-    Occurrence::info(ProblemCode::TokensAhead, message)
+    Occurrence::new(ProblemCode::TokensAhead, message)
+        .severity(Severity::Info)
         .advice("Check the clocks of all nodes. If they are correct, the problem ends by itself")
 }

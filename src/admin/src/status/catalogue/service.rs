@@ -4,7 +4,7 @@ use super::occurrence::{Occurrence, Subject};
 use hamesh_config::Config;
 use hamesh_kernel::{KernelError, sysctl};
 use hamesh_model::text::{quote_operand, summarize_names};
-use hamesh_node::problem::ProblemCode;
+use hamesh_node::problem::{ProblemCode, Severity};
 use hamesh_state::address::Family;
 use hamesh_state::command::Role;
 
@@ -22,7 +22,9 @@ pub fn service_down(service: &str, down: usize, drained: usize, total: usize) ->
     } else {
         show_servers_advice(service)
     };
-    Occurrence::critical(ProblemCode::ServersDown, message).advice(advice)
+    Occurrence::new(ProblemCode::ServersDown, message)
+        .severity(Severity::Critical)
+        .advice(advice)
 }
 
 pub fn servers_down(service: &str, down: usize, drained: usize, total: usize) -> Occurrence {
@@ -30,14 +32,14 @@ pub fn servers_down(service: &str, down: usize, drained: usize, total: usize) ->
         "service.{service} has {down} of {total} real servers down{}",
         describe_drained(drained)
     );
-    Occurrence::warning(ProblemCode::ServersDown, message).advice(show_servers_advice(service))
+    Occurrence::new(ProblemCode::ServersDown, message).advice(show_servers_advice(service))
 }
 
 pub fn server_awaits_director(service: &str, director: &str) -> Occurrence {
     let message = format!(
         "service.{service} waits until {director} is connected before it uses the real server there"
     );
-    Occurrence::warning(ProblemCode::ServersDown, message).advice(format!(
+    Occurrence::new(ProblemCode::ServersDown, message).advice(format!(
         "Start hamesh on {director}. Until then, the server is used only if the service would fail \
          without it"
     ))
@@ -60,7 +62,7 @@ fn describe_drained(count: usize) -> String {
 pub fn lookup_failed(service: String, name: String, cause: &str) -> Occurrence {
     let message =
         format!("service.{service} keeps its servers, because the lookup of {name} fails: {cause}");
-    Occurrence::warning(ProblemCode::LookupFailed, message)
+    Occurrence::new(ProblemCode::LookupFailed, message)
         .advice("Check the name's records, and /etc/resolv.conf there")
         .summary(format!("cannot look up {name} for service.{service}"))
         .about(Subject::Lookup { service, name })
@@ -71,7 +73,7 @@ pub fn lookup_differs(service: String, name: String, proposer: &str, servers: &s
         "resolves {name} differently than {proposer}, whose answers service.{service} uses: \
          they disagree on {servers}"
     );
-    Occurrence::warning(ProblemCode::LookupFailed, message)
+    Occurrence::new(ProblemCode::LookupFailed, message)
         .advice("Compare /etc/hosts and /etc/resolv.conf on both nodes")
         .summary(format!("resolves {name} for service.{service} differently"))
         .about(Subject::Lookup { service, name })
@@ -81,7 +83,7 @@ pub fn servers_ignored(service: &str, servers: &str) -> Occurrence {
     let message = format!(
         "service.{service} ignores {servers}, which no director has added or it cannot use"
     );
-    Occurrence::warning(ProblemCode::ServersIgnored, message)
+    Occurrence::new(ProblemCode::ServersIgnored, message)
         .advice(format!(
             "Run `hamesh service remove {} SERVER` or `add` on a director",
             quote_operand(service)
@@ -93,14 +95,14 @@ pub fn checks_blocked(reason: String) -> Occurrence {
     let message = format!(
         "cannot run health checks, and uses other directors' results or the last state ({reason})"
     );
-    Occurrence::warning(ProblemCode::ChecksBlocked, message)
+    Occurrence::new(ProblemCode::ChecksBlocked, message)
         .advice("Check its free ports and descriptors, and the check's source address or script")
         .summary("cannot run health checks")
 }
 
 pub fn path_degraded() -> Occurrence {
     let message = "cannot use real servers that other directors can use";
-    Occurrence::warning(ProblemCode::PathDegraded, message)
+    Occurrence::new(ProblemCode::PathDegraded, message)
         .advice(
             "Run `hamesh service list` on that node. Check its network path, and \
              that the servers' firewalls and access lists admit it",
@@ -110,13 +112,13 @@ pub fn path_degraded() -> Occurrence {
 
 pub fn ipvs_disabled() -> Occurrence {
     let message = "started with --no-ipvs, so it balances no traffic";
-    Occurrence::info(ProblemCode::IpvsDisabled, message)
+    Occurrence::new(ProblemCode::IpvsDisabled, message)
         .advice("Start it without the flag to use IPVS")
 }
 
 pub fn ipvs(error: &KernelError) -> Occurrence {
     let message = format!("IPVS does not match the configuration: {error}");
-    Occurrence::warning(ProblemCode::KernelError, message).about(Subject::Ipvs)
+    Occurrence::new(ProblemCode::KernelError, message).about(Subject::Ipvs)
 }
 
 /// Reports the NAT services whose replies this host would drop, because IP forwarding is off.
@@ -138,10 +140,7 @@ pub fn forwarding_problem(config: &Config) -> Option<Occurrence> {
         "service.{services} uses NAT, but IP forwarding is disabled. \
          Set the sysctl net.ipv4.ip_forward or net.ipv6.conf.all.forwarding to 1"
     );
-    Some(Occurrence::warning(
-        ProblemCode::ForwardingDisabled,
-        message,
-    ))
+    Some(Occurrence::new(ProblemCode::ForwardingDisabled, message))
 }
 
 /// The names of the services that use NAT in `family`, if IP forwarding is off for it.

@@ -9,18 +9,18 @@ use hamesh_node::host::privsep::ScriptFailure;
 use hamesh_node::problem::{ProblemCode, Severity};
 
 pub fn no_holder(vip: &str) -> Occurrence {
-    Occurrence::critical(ProblemCode::NoHolder, "no holder").advise_explain(vip)
+    Occurrence::new(ProblemCode::NoHolder, "no holder").advise_explain(vip)
 }
 
 pub fn not_announced(vip: &str) -> Occurrence {
-    Occurrence::critical(ProblemCode::NoHolder, "no director announces it").advise_explain(vip)
+    Occurrence::new(ProblemCode::NoHolder, "no director announces it").advise_explain(vip)
 }
 
 pub fn failover_lacks_voters(holder: &str, unusable: &[String]) -> Occurrence {
     let message = format!(
         "its holder {holder} is unreachable, and too few voters are in service for a failover"
     );
-    Occurrence::critical(ProblemCode::NoHolder, message).advice(format!(
+    Occurrence::new(ProblemCode::NoHolder, message).advice(format!(
         "Start or repair one of {}. If that is not possible, run `hamesh recover` on one \
          director",
         unusable.join(", ")
@@ -30,14 +30,14 @@ pub fn failover_lacks_voters(holder: &str, unusable: &[String]) -> Occurrence {
 pub fn failover_awaits_disks(holder: &str, slow: &[String]) -> Occurrence {
     let message =
         format!("its holder {holder} does not serve it, and the failover waits for the disks");
-    Occurrence::critical(ProblemCode::NoHolder, message)
+    Occurrence::new(ProblemCode::NoHolder, message)
         .advice(format!("Check the storage of {}", slow.join(", ")))
 }
 
 pub fn holder_cannot_renew(holder: &str) -> Occurrence {
     let message =
         format!("its holder {holder} does not serve it, because it cannot renew the lease");
-    Occurrence::critical(ProblemCode::NoHolder, message).consequence()
+    Occurrence::new(ProblemCode::NoHolder, message).consequence()
 }
 
 pub fn holder_restarted(holders: &[String]) -> Occurrence {
@@ -45,12 +45,12 @@ pub fn holder_restarted(holders: &[String]) -> Occurrence {
         "no holder until the lease ends that {} had before a restart",
         holders.join(", ")
     );
-    Occurrence::critical(ProblemCode::NoHolder, message).advice(WAIT)
+    Occurrence::new(ProblemCode::NoHolder, message).advice(WAIT)
 }
 
 pub fn omitted_by_peer(peer: &str) -> Occurrence {
     let message = format!("no holder: {peer} serves alone, and advertises only other VIPs");
-    Occurrence::critical(ProblemCode::NoHolder, message)
+    Occurrence::new(ProblemCode::NoHolder, message)
         .advice(format!(
             "Restore the connection to {peer}. If that node must join again, stop hamesh there, \
              and this node takes over"
@@ -59,17 +59,16 @@ pub fn omitted_by_peer(peer: &str) -> Occurrence {
 }
 
 pub fn no_standby(vip: &str) -> Occurrence {
-    Occurrence::warning(ProblemCode::NoStandby, "no standby can take over").advise_explain(vip)
+    Occurrence::new(ProblemCode::NoStandby, "no standby can take over").advise_explain(vip)
 }
 
 pub fn single_announcer(vip: &str) -> Occurrence {
-    Occurrence::warning(ProblemCode::NoStandby, "only one director announces it")
-        .advise_explain(vip)
+    Occurrence::new(ProblemCode::NoStandby, "only one director announces it").advise_explain(vip)
 }
 
 pub fn unknown_standby() -> Occurrence {
     let message = "only keepalived on another host could take over, and hamesh cannot test that";
-    Occurrence::warning(ProblemCode::NoStandby, message)
+    Occurrence::new(ProblemCode::NoStandby, message)
         .advice("Migrate that host with `hamesh token` and `hamesh migrate`")
 }
 
@@ -87,7 +86,8 @@ pub fn client_check_failed(
         quote_operand(vip)
     );
     let vip = vip.to_owned();
-    Occurrence::new(severity, ProblemCode::ClientCheckFailed, description)
+    Occurrence::new(ProblemCode::ClientCheckFailed, description)
+        .severity(severity)
         .advice(advice)
         .on_node(holder)
         .summary(format!("a client check of vip.{vip} fails"))
@@ -96,7 +96,7 @@ pub fn client_check_failed(
 }
 
 pub fn drained(node: &str) -> Occurrence {
-    Occurrence::info(ProblemCode::OutOfService, "is drained")
+    Occurrence::new(ProblemCode::OutOfService, "is drained")
         .advice(format!(
             "Run `hamesh node undrain {node}` to return it to service"
         ))
@@ -105,7 +105,7 @@ pub fn drained(node: &str) -> Occurrence {
 
 pub fn out_of_service() -> Occurrence {
     let message = "keepalived.service is stopped, or its start has failed";
-    Occurrence::info(ProblemCode::OutOfService, message)
+    Occurrence::new(ProblemCode::OutOfService, message)
         .advice(
             "Run `systemctl start keepalived` there. If that fails, see `journalctl -u keepalived`",
         )
@@ -114,7 +114,7 @@ pub fn out_of_service() -> Occurrence {
 
 pub fn no_priority() -> Occurrence {
     let message = "can hold no VIP, because no `priority` table lists it";
-    Occurrence::warning(ProblemCode::NoPriority, message)
+    Occurrence::new(ProblemCode::NoPriority, message)
         .advice("Give it a priority, or let it join as a witness instead")
 }
 
@@ -128,8 +128,8 @@ pub fn tracker(status: TrackStatus) -> Occurrence {
         message += &format!(", priority {}", status.priority_delta);
     }
 
-    let mut occurrence = Occurrence::warning(ProblemCode::TrackerDown, message)
-        .about(Subject::Tracker(object.clone()));
+    let mut occurrence =
+        Occurrence::new(ProblemCode::TrackerDown, message).about(Subject::Tracker(object.clone()));
     if status.fault {
         occurrence = occurrence.advice("Start or repair it there").fault();
     }
@@ -148,7 +148,7 @@ pub fn tracker(status: TrackStatus) -> Occurrence {
 pub fn process_stopped(name: &str, pids: &[u32]) -> Occurrence {
     let pids: Vec<_> = pids.iter().map(ToString::to_string).collect();
     let message = format!("process {name} is stopped by a signal, and cannot serve clients");
-    Occurrence::warning(ProblemCode::ProcessStopped, message)
+    Occurrence::new(ProblemCode::ProcessStopped, message)
         .advice(format!(
             "Run `kill -CONT {}` there, or restart it",
             pids.join(" ")
@@ -166,26 +166,28 @@ pub fn script_failed(failure: &ScriptFailure) -> Occurrence {
     };
 
     let message = format!("the notify script {program} has failed for MASTER: {cause}");
-    Occurrence::new(severity, ProblemCode::ScriptFailed, message)
+    Occurrence::new(ProblemCode::ScriptFailed, message)
+        .severity(severity)
         .advice("Repair and run it there. `hamesh reload` then clears this")
         .about(Subject::Script(program.clone()))
 }
 
 pub fn other_role(tracker: &str) -> Occurrence {
     let message = format!("does not have the role that {tracker} tests");
-    Occurrence::info(ProblemCode::OtherRole, message).fault()
+    Occurrence::new(ProblemCode::OtherRole, message).fault()
 }
 
 pub fn tracker_pending(tracker: &str) -> Occurrence {
     let message = format!("{tracker} has no result yet");
-    Occurrence::info(ProblemCode::TrackerPending, message).fault()
+    Occurrence::new(ProblemCode::TrackerPending, message).fault()
 }
 
 pub fn bfd_shut_down(session: &str) -> Occurrence {
     let message = format!(
         "bfd {session} does not monitor its path, because the neighbour has shut the session down"
     );
-    Occurrence::warning(ProblemCode::TrackerPending, message)
+    Occurrence::new(ProblemCode::TrackerPending, message)
+        .severity(Severity::Warning)
         .advice(
             "Enable it on the neighbour. It counts as up until this node restarts or is \
              upgraded, and then as down, which can cause FAULT",
@@ -226,7 +228,8 @@ pub fn resource(problem: &ResourceProblem) -> Occurrence {
         ResourceProblem::Duplicated(_) => Subject::Node,
     };
 
-    Occurrence::new(severity, code, problem.to_string())
+    Occurrence::new(code, problem.to_string())
+        .severity(severity)
         .advice(problem.advice())
         .about(subject)
         .summary(problem.summary())

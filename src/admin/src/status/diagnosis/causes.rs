@@ -7,17 +7,9 @@ use super::local::find_local_fault;
 use crate::status::catalogue::{self, LocalFault, ProblemSet};
 use crate::status::connection;
 use crate::status::snapshot::Snapshot;
-use hamesh_node::problem::{Problem, ProblemCode, Severity};
+use hamesh_node::problem::{Problem, ProblemCode, ProblemTrait, Severity};
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
-
-/// The code of a cause, and that of its consequence for the same node and VIPs.
-const EXPLAINS: [(ProblemCode, ProblemCode); 4] = [
-    (ProblemCode::ConfigDrift, ProblemCode::HolderUnreachable),
-    (ProblemCode::InterfaceDown, ProblemCode::HolderUnreachable),
-    (ProblemCode::DiskFailed, ProblemCode::NodeLagging),
-    (ProblemCode::RaftStopped, ProblemCode::NodeLagging),
-];
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Assigns `problems` to the nodes that have them, marks the consequences, and sorts the list.
 ///
@@ -147,14 +139,18 @@ fn mark_repeated_tie_breaker(local: &str, problems: &mut [Problem]) {
 
 /// Applies [`EXPLAINS`].
 fn mark_known_consequences(problems: &mut [Problem]) {
-    for (cause, consequence) in EXPLAINS {
-        let causes: Vec<_> = problems
-            .iter()
-            .filter(|problem| problem.code == cause && problem.node.is_some())
-            .cloned()
-            .collect();
-        for problem in problems.iter_mut() {
-            problem.consequence |= problem.code == consequence && is_explained_by(problem, &causes);
+    let mut causes = BTreeMap::<_, Vec<_>>::new();
+    for problem in problems.iter().filter(|problem| problem.node.is_some()) {
+        for property in problem.code.traits() {
+            if let ProblemTrait::Explains(consequence) = property {
+                causes.entry(consequence).or_default().push(problem.clone());
+            }
+        }
+    }
+
+    for problem in problems {
+        if let Some(causes) = causes.get(&problem.code) {
+            problem.consequence |= is_explained_by(problem, causes);
         }
     }
 }
@@ -173,7 +169,7 @@ fn is_explained_by(problem: &Problem, causes: &[Problem]) -> bool {
 /// A node that cannot install the current revision differs from the others. `config apply`, the
 /// advice for drift, fails for the same reason until that node is corrected.
 ///
-/// Unlike the entries of [`EXPLAINS`], this applies to any VIPs, and to the drift of the cluster.
+/// Unlike [`ProblemTrait::Explains`], this applies to any VIPs, and to the drift of the cluster.
 fn mark_drift_behind_revision(problems: &mut [Problem]) {
     let behind: BTreeSet<_> = problems
         .iter()

@@ -1,13 +1,12 @@
 //! The entries of the history. Their JSON field names are a stable interface.
 
+use super::event_code::{EventCode, EventKind};
 use crate::cluster::timestamp;
-use crate::problem::{ProblemCode, Severity};
-use derive_more::Display;
+use crate::problem::Severity;
 use hamesh_config::VipMode;
 use hamesh_model::text::single_line;
 use hamesh_state::command::{GroupName, split_anycast_group};
 use jiff::{SignedDuration, Timestamp, Unit};
-use serde::de::value::{self, StrDeserializer};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::Duration;
@@ -49,62 +48,6 @@ pub struct Event {
     /// events are listed only on request.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub internal: bool,
-}
-
-/// The type of an event. The names are stable, because they appear in JSON.
-#[derive(Clone, Debug, Display, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-#[display(rename_all = "snake_case")]
-pub enum EventCode {
-    NodeStarted,
-    NodeStopping,
-    NodeRestarting,
-    /// A process dates the end of a crashed predecessor.
-    NodeLastSeen,
-    NoQuorum,
-    NoQuorumResolved,
-    WaitingForPeer,
-    WaitingForPeerResolved,
-    VipAcquired,
-    VipAnnounced,
-    VipWithdrawn,
-    /// A lease has passed from one holder to the next.
-    VipMoved,
-    /// A lease has ended without a next holder.
-    VipLost,
-    /// A holder stopped serving while the replicated state could not change.
-    VipInterrupted,
-    /// The same, for one of several directors that announce an anycast VIP.
-    AnnouncementInterrupted,
-    /// A holder serves again under the same fencing token.
-    VipResumed,
-    /// A holder disproves another node's `VipInterrupted`. Both have the same token and time.
-    VipInterruptionRetracted,
-    /// A code that is only stored and shown. It may come from a later version.
-    #[serde(untagged)]
-    #[display("{_0}")]
-    Other(String),
-}
-
-impl EventCode {
-    /// The code for the end of `problem`.
-    pub fn resolved(problem: &ProblemCode) -> Self {
-        Self::from(format!("{problem}_resolved").as_str())
-    }
-}
-
-/// The start of a problem has the problem's own code.
-impl From<&ProblemCode> for EventCode {
-    fn from(problem: &ProblemCode) -> Self {
-        Self::from(problem.to_string().as_str())
-    }
-}
-
-impl From<&str> for EventCode {
-    fn from(name: &str) -> Self {
-        Self::deserialize(StrDeserializer::<value::Error>::new(name))
-            .unwrap_or_else(|_| Self::Other(name.to_owned()))
-    }
 }
 
 /// The fencing token and the phase of a transfer, which order the transfers of one lease.
@@ -196,32 +139,6 @@ impl Event {
             && own.to != later.from;
         is_abandoned_move || self.code == EventCode::VipLost
     }
-}
-
-/// The category of an event. Each has its own size limit, so that a flapping server does not
-/// displace failovers.
-#[derive(
-    Clone, Copy, Debug, Display, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema,
-)]
-#[serde(rename_all = "lowercase")]
-#[display(rename_all = "lowercase")]
-pub enum EventKind {
-    /// The holder of a VIP changed, or stopped or resumed serving it, or a director announced or
-    /// withdrew it.
-    Vip,
-    /// A node started, stopped, joined, left or became unreachable, or the leader or the voters
-    /// changed.
-    Node,
-    /// A tracked script, process, file, check, interface or BFD session failed or recovered.
-    Tracker,
-    /// A real server or a service went down or came up.
-    Server,
-    /// A reload was applied or rejected.
-    Config,
-    /// An operator sent a command.
-    Command,
-    /// Another problem on a node began or ended.
-    Problem,
 }
 
 /// A change of the holder of a lease.
@@ -322,8 +239,7 @@ pub struct NewEvent(pub(super) Event);
 impl NewEvent {
     /// Describes something that happens now. The texts are cut and stripped of control characters.
     pub fn new(
-        kind: EventKind,
-        code: impl Into<EventCode>,
+        code: EventCode,
         severity: Severity,
         subject: &str,
         message: impl AsRef<str>,
@@ -332,8 +248,8 @@ impl NewEvent {
             sequence: 0,
             time: timestamp::truncate(Timestamp::now(), Unit::Millisecond),
             node: String::new(),
-            kind,
-            code: code.into(),
+            kind: code.kind(),
+            code,
             severity,
             subject: single_line(subject),
             message: single_line(message.as_ref()),
@@ -366,7 +282,7 @@ impl NewEvent {
             None => change,
         };
 
-        let Self(event) = Self::new(EventKind::Vip, code, severity, subject, message);
+        let Self(event) = Self::new(code, severity, subject, message);
         Self(Event {
             transfer: Some(Transfer {
                 lease: anycast.map(|_| group.to_owned()),
@@ -509,70 +425,12 @@ pub fn sort_by_time(events: &mut Vec<Arc<Event>>, now: Timestamp) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::problem::ProblemCode;
-
-    #[test]
-    fn code_keeps_its_name_in_text_and_json() {
-        for (name, code) in [
-            ("node_started", EventCode::NodeStarted),
-            ("node_stopping", EventCode::NodeStopping),
-            ("node_restarting", EventCode::NodeRestarting),
-            ("node_last_seen", EventCode::NodeLastSeen),
-            ("no_quorum_resolved", EventCode::NoQuorumResolved),
-            (
-                "waiting_for_peer_resolved",
-                EventCode::WaitingForPeerResolved,
-            ),
-            ("vip_acquired", EventCode::VipAcquired),
-            ("vip_announced", EventCode::VipAnnounced),
-            ("vip_withdrawn", EventCode::VipWithdrawn),
-            ("vip_moved", EventCode::VipMoved),
-            ("vip_lost", EventCode::VipLost),
-            ("vip_interrupted", EventCode::VipInterrupted),
-            (
-                "announcement_interrupted",
-                EventCode::AnnouncementInterrupted,
-            ),
-            ("vip_resumed", EventCode::VipResumed),
-            (
-                "vip_interruption_retracted",
-                EventCode::VipInterruptionRetracted,
-            ),
-            (
-                "from_the_future",
-                EventCode::Other("from_the_future".to_owned()),
-            ),
-        ] {
-            assert_eq!(EventCode::from(name), code);
-            assert_eq!(code.to_string(), name);
-            assert_eq!(serde_json::to_value(&code).unwrap(), name);
-        }
-    }
-
-    #[test]
-    fn problems_of_the_quorum_have_typed_event_codes() {
-        for (problem, start, end) in [
-            (
-                ProblemCode::NoQuorum,
-                EventCode::NoQuorum,
-                EventCode::NoQuorumResolved,
-            ),
-            (
-                ProblemCode::WaitingForPeer,
-                EventCode::WaitingForPeer,
-                EventCode::WaitingForPeerResolved,
-            ),
-        ] {
-            assert_eq!(EventCode::from(&problem), start);
-            assert_eq!(EventCode::resolved(&problem), end);
-        }
-    }
 
     #[test]
     fn event_from_the_future_keeps_its_place_of_arrival() {
         let now = Timestamp::now();
         let event = |minutes: i64| {
-            let event = NewEvent::new(EventKind::Node, "test", Severity::Info, "lb1", "");
+            let event = NewEvent::new(EventCode::NodeJoined, Severity::Info, "lb1", "");
             Arc::new(event.at(now + SignedDuration::from_mins(minutes)).0)
         };
         let mut events = [-5, -9, 600, -2].map(event).to_vec();

@@ -148,7 +148,8 @@ fn write_records(file: &File, records: &[Record]) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::history::event::{EventFilter, EventKind, NewEvent};
+    use crate::cluster::history::EventCode;
+    use crate::cluster::history::event::{EventFilter, NewEvent};
     use crate::problem::Severity;
     use hamesh_state::command::NodeId;
     use std::fs;
@@ -160,8 +161,7 @@ mod tests {
 
     fn record(history: &History, message: &str) {
         history.record(NewEvent::new(
-            EventKind::Server,
-            "test",
+            EventCode::ServerUp,
             Severity::Info,
             "web",
             message,

@@ -3,7 +3,8 @@
 //! It consists of the event log and the latest [`ProblemReport`] of each node. A few replaced
 //! reports are kept too, because the cause of a failover is looked up shortly after it happened.
 
-use super::event::{Event, EventCode, EventFilter, EventKind, NewEvent};
+use super::event::{Event, EventFilter, NewEvent};
+use super::event_code::EventCode;
 use super::log::{EventLog, Record, Version, VersionVector};
 use super::outages::{Findings, LastService};
 use crate::problem::{Problem, Severity};
@@ -347,6 +348,10 @@ impl History {
                 let follows_event =
                     |at: Timestamp| at.duration_since(event.time) < QUORUM_START_TIME;
 
+                #[expect(
+                    clippy::wildcard_enum_match_arm,
+                    reason = "other events date no outage"
+                )]
                 match event.code {
                     NoQuorumResolved | WaitingForPeerResolved => break,
                     NoQuorum | WaitingForPeer => lost_at = Some(event.time),
@@ -355,16 +360,7 @@ impl History {
                     NodeStarted if !lost_at.is_some_and(follows_event) => break,
                     NodeStarted => gap_start = predecessor_end.take().or(Some(event.time)),
                     NodeStopping | NodeRestarting => gap_start = gap_start.and(Some(event.time)),
-                    VipAcquired
-                    | VipAnnounced
-                    | VipWithdrawn
-                    | VipMoved
-                    | VipLost
-                    | VipInterrupted
-                    | AnnouncementInterrupted
-                    | VipResumed
-                    | VipInterruptionRetracted
-                    | Other(_) => {}
+                    _ => {}
                 }
             }
             lost_at
@@ -430,7 +426,7 @@ impl History {
 
     /// Creates an event whose subject is this node.
     fn own_event(&self, code: EventCode, severity: Severity, message: String) -> NewEvent {
-        NewEvent::new(EventKind::Node, code, severity, &self.0.name, message)
+        NewEvent::new(code, severity, &self.0.name, message)
     }
 }
 

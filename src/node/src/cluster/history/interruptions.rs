@@ -4,7 +4,8 @@
 //! change of holder. The holder therefore records each lapse of its gate, with the times that the
 //! director has noted. Samples of its leases show the other reasons why it does not serve one.
 
-use super::event::{EventCode, NewEvent, Transfer, TransferCause};
+use super::event::{NewEvent, Transfer, TransferCause};
+use super::event_code::EventCode;
 use super::outages::gap_ms;
 use crate::problem::Severity;
 use hamesh_config::VipMode;

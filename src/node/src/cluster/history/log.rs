@@ -4,7 +4,8 @@
 //! identifies it throughout the cluster. Its sequence number is assigned by each log, in the
 //! order of arrival.
 
-use super::event::{Event, EventCode, EventFilter, EventKind, TransferPhase, TransferPosition};
+use super::event::{Event, EventFilter, TransferPhase, TransferPosition};
+use super::event_code::{EventCode, EventKind};
 use hamesh_state::command::NodeId;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -284,9 +285,9 @@ pub(super) mod tests {
     use jiff::{SignedDuration, Timestamp};
 
     pub(in crate::cluster::history) fn record(origin: u64, number: u64, kind: EventKind) -> Record {
+        let code = EventCode::KNOWN.iter().find(|code| code.kind() == kind);
         let event = NewEvent::new(
-            kind,
-            "test",
+            code.unwrap().clone(),
             Severity::Info,
             "web",
             format!("{origin}.{number}"),
@@ -342,7 +343,7 @@ pub(super) mod tests {
             transfer(EventCode::VipInterrupted, None, 200, 70, None),
             transfer(EventCode::VipLost, None, 200, 80, None),
             transfer(EventCode::VipInterrupted, None, 200, 90, None),
-            NewEvent::new(EventKind::Node, "test", Severity::Info, "lb1", "").internal(),
+            NewEvent::new(EventCode::NodeJoined, Severity::Info, "lb1", "").internal(),
             // A lasting outage stays listed, although its failover accounts for it.
             transfer(EventCode::VipInterrupted, None, 300, 100, None),
             transfer(EventCode::VipMoved, Some("lb1"), 301, 142, Some(42_000)),

@@ -16,6 +16,7 @@
 //! 4. `log` drops the copies that several nodes have recorded, and `file` stores the rest.
 
 mod event;
+mod event_code;
 mod file;
 mod handle;
 mod interruptions;
@@ -27,9 +28,8 @@ mod task;
 mod transfers;
 
 pub use crate::problem::Severity;
-pub use event::{
-    Event, EventCode, EventFilter, EventKind, NewEvent, Transfer, TransferCause, sort_by_time,
-};
+pub use event::{Event, EventFilter, NewEvent, Transfer, TransferCause, sort_by_time};
+pub use event_code::{EventCode, EventKind};
 pub use file::read_stored_events;
 pub use handle::History;
 pub use interruptions::{HeldGroup, InterruptionTracker, Lapse, LeaseSample};

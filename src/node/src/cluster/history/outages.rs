@@ -11,7 +11,8 @@
 //! A node that reaches its gateway but no director cannot distinguish their failure from a
 //! partition. The holder therefore retracts each outage during which it has served with a quorum.
 
-use super::event::{Event, EventCode, LASTING_OUTAGE, NewEvent, Transfer, TransferCause};
+use super::event::{Event, LASTING_OUTAGE, NewEvent, Transfer, TransferCause};
+use super::event_code::EventCode;
 use crate::problem::Severity;
 use hamesh_config::VipMode;
 use hamesh_state::command::{GroupName, NodeId, SessionId};

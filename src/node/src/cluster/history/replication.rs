@@ -279,8 +279,9 @@ fn take_bytes<'a, T: Clone + Serialize + 'a>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::history::event::{EventFilter, EventKind, NewEvent};
+    use crate::cluster::history::event::{EventFilter, NewEvent};
     use crate::cluster::history::log::tests::record;
+    use crate::cluster::history::{EventCode, EventKind};
     use crate::problem::Problem;
     use crate::problem::Severity;
     use futures_util::FutureExt;
@@ -291,8 +292,7 @@ mod tests {
         let history = History::detached(NodeId(id), &format!("lb{id}"));
         for number in 0..events {
             history.record(NewEvent::new(
-                EventKind::Node,
-                "test",
+                EventCode::NodeJoined,
                 Severity::Info,
                 "",
                 format!("{id}.{number}"),

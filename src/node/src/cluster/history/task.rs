@@ -1,7 +1,8 @@
 //! The history thread: it records changes of the replicated state, stores the history and
 //! replicates it.
 
-use super::event::{Event, EventCode, EventKind, NewEvent, Transfer};
+use super::event::{Event, NewEvent, Transfer};
+use super::event_code::EventCode;
 use super::file::HistoryFile;
 use super::handle::History;
 use super::members::membership_events;
@@ -11,7 +12,7 @@ use crate::cluster::delegate::Delegates;
 use crate::cluster::facts::peer_links;
 use crate::cluster::handle::ClusterHandle;
 use crate::cluster::lost_changes::find_lost_changes;
-use crate::problem::{ProblemCode, Severity};
+use crate::problem::Severity;
 use hamesh_config::Config;
 use hamesh_gossip::live_facts;
 use hamesh_kernel::thread::{self, lock};
@@ -291,8 +292,7 @@ impl Recorder {
     fn record_election(&self, term: u64) {
         let name = self.history.node_name();
         let message = format!("became the Raft leader (term {term})");
-        let code = "leader_elected";
-        let event = NewEvent::new(EventKind::Node, code, Severity::Info, name, message);
+        let event = NewEvent::new(EventCode::LeaderElected, Severity::Info, name, message);
         self.history.record(event.internal());
     }
 
@@ -334,8 +334,7 @@ impl Recorder {
         for change in find_lost_changes(state) {
             if !known.contains(&change) {
                 self.history.record(NewEvent::new(
-                    EventKind::Config,
-                    &ProblemCode::ChangeLost,
+                    EventCode::ChangeLost,
                     Severity::Warning,
                     "cluster",
                     change.to_string(),

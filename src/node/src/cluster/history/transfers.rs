@@ -4,7 +4,8 @@
 //! which tracker failed. A change therefore stays pending for a short time, in which the holder's
 //! report can arrive. A release and the grant that follows also become one event.
 
-use super::event::{Event, EventCode, NewEvent, Transfer, TransferCause};
+use super::event::{Event, NewEvent, Transfer, TransferCause};
+use super::event_code::EventCode;
 use super::handle::ProblemReport;
 use super::outages::{LastService, gap_ms};
 use crate::cluster::leases::{has_other_holder, lease_mode};

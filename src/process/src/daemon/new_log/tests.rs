@@ -167,7 +167,7 @@ async fn recovery_that_stops_after_any_write_completes_at_the_next_start() {
         node.assert_complete(&log, epoch, &[LB1]);
         assert_eq!(node.power_stage(), Stage::Cleared);
         assert!(node.data_dir.read_refusal().is_none());
-        assert!(format!("{:?}", log.event).contains("cluster_recovered"));
+        assert!(format!("{:?}", log.event).contains("ClusterRecovered"));
     }
 }
 
