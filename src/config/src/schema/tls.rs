@@ -29,6 +29,8 @@ pub struct TlsConfig {
     pub files: TlsFiles,
     /// The contents of `files`.
     pub material: Arc<TlsMaterial>,
+    /// Whether the server's own certificate must be within its dates even without `files.ca`.
+    pub checks_dates: bool,
 }
 
 /// Paths of PEM files.
@@ -113,6 +115,7 @@ impl TlsConfig {
             server_name,
             files,
             material: Arc::new(material),
+            checks_dates: false,
         })
     }
 }

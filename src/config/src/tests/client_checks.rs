@@ -29,6 +29,44 @@ fn check_connects_to_the_first_vip_by_default() {
 }
 
 #[test]
+fn only_a_client_check_has_the_defaults_of_a_front_page() {
+    let check = "{ https = { path = '/' }, port = 443 }";
+    let text = group(&format!(
+        "client_check = [{check}]\ntrack = [{{ check = {check} }}]"
+    ));
+    let node = NodeConfig::new("lb1", ([10, 0, 0, 11], 7112).into());
+    let config = ClusterConfig::from_toml(&text).unwrap().resolve(&node);
+
+    let instance = &config.unwrap().instances["web"];
+    let TrackTarget::Check(tracked) = &instance.track[0].target else {
+        panic!("the tracker is no check");
+    };
+    for (check, seconds, status, checks_dates) in [
+        (&instance.client_checks[0].check, 5, 200..=399, true),
+        (&tracked.check, 1, 200..=299, false),
+    ] {
+        let CheckMethod::Http(http) = &check.method else {
+            panic!("the check does not use HTTP");
+        };
+        assert_eq!(check.timeout.as_secs(), seconds);
+        assert_eq!(check.connect.timeout, None);
+        assert_eq!(http.status, [status]);
+        assert_eq!(http.tls.as_ref().unwrap().checks_dates, checks_dates);
+    }
+}
+
+#[test]
+fn dns_check_needs_no_port() {
+    let text = group("client_check = [{ dns = {} }, { dns = {}, port = 5353 }]");
+    let node = NodeConfig::new("lb1", ([10, 0, 0, 11], 7112).into());
+    let config = ClusterConfig::from_toml(&text).unwrap().resolve(&node);
+
+    let checks = &config.unwrap().instances["web"].client_checks;
+    let ports: Vec<_> = checks.iter().map(|check| check.address.port()).collect();
+    assert_eq!(ports, [53, 5353]);
+}
+
+#[test]
 fn check_of_anything_but_a_vip_is_rejected() {
     for (check, error) in [
         ("tcp = {}, port = 80, address = '10.0.0.3'", "is no VIP"),

@@ -1,6 +1,6 @@
 //! Reads the `check` key of services and real servers.
 
-use super::defaults;
+use super::defaults::{self, CheckDefaults};
 use super::notify::read_command;
 use super::reader::{Section, Value};
 use crate::diagnostic::{Diagnostic, Spanned};
@@ -17,20 +17,22 @@ use std::ops::RangeInclusive;
 const ATTEMPT_COUNTS: RangeInclusive<u8> = 1..=100;
 
 /// A function that reads the table of one check method, such as `http = { path = "/" }`.
-type ReadMethod = fn(&Section<'_>) -> Option<CheckMethod>;
+type ReadMethod = fn(&Section<'_>, &CheckDefaults) -> Option<CheckMethod>;
 
 /// The check methods that are configured with a table. `bfd` takes a session name instead.
 const METHODS: [(&str, ReadMethod); 10] = [
-    ("tcp", |_| Some(CheckMethod::Tcp)),
-    ("http", |section| read_http(section, None)),
-    ("https", |section| read_http(section, read_tls(section))),
-    ("udp", read_udp),
-    ("dns", read_dns),
-    ("smtp", read_smtp),
-    ("ping", |_| Some(CheckMethod::Ping)),
-    ("script", read_script),
-    ("file", read_file),
-    ("process", |section| {
+    ("tcp", |_, _| Some(CheckMethod::Tcp)),
+    ("http", |section, preset| read_http(section, preset, None)),
+    ("https", |section, preset| {
+        read_http(section, preset, read_tls(section, preset))
+    }),
+    ("udp", |section, _| read_udp(section)),
+    ("dns", |section, _| read_dns(section)),
+    ("smtp", |section, _| read_smtp(section)),
+    ("ping", |_, _| Some(CheckMethod::Ping)),
+    ("script", |section, _| read_script(section)),
+    ("file", |section, _| read_file(section)),
+    ("process", |section, _| {
         Some(CheckMethod::Process(
             section.required("name")?.string()?.value,
         ))
@@ -47,19 +49,17 @@ pub fn read_checks(parent: &Section<'_>) -> Option<Vec<Check>> {
 
     let checks = tables
         .into_iter()
-        .filter_map(|table| table.read_table(read_check))
+        .filter_map(|table| table.read_table(|it| read_check(it, &defaults::HEALTH_CHECK)))
         .collect();
     Some(checks)
 }
 
 /// Reads the table of one check.
-pub fn read_check(section: &Section<'_>) -> Option<Check> {
+pub fn read_check(section: &Section<'_>, preset: &CheckDefaults) -> Option<Check> {
     let interval = section
         .duration("interval")
         .unwrap_or(defaults::CHECK_INTERVAL);
-    let timeout = section
-        .duration("timeout")
-        .unwrap_or(defaults::CHECK_TIMEOUT);
+    let timeout = section.duration("timeout").unwrap_or(preset.timeout);
     if interval.is_zero() || timeout.is_zero() {
         section.error("a check's `interval` and `timeout` must be above 0");
     }
@@ -69,7 +69,7 @@ pub fn read_check(section: &Section<'_>) -> Option<Check> {
         section.error("a check's `retry_interval` must be above 0");
     }
 
-    let method = read_method(section);
+    let method = read_method(section, preset);
     let connect = read_connect_options(section);
     if connect
         .timeout
@@ -105,12 +105,12 @@ pub fn read_check(section: &Section<'_>) -> Option<Check> {
 }
 
 /// Reads the key that selects the check method, and reports an error unless there is exactly one.
-fn read_method(section: &Section<'_>) -> Option<CheckMethod> {
+fn read_method(section: &Section<'_>, preset: &CheckDefaults) -> Option<CheckMethod> {
     // One element per key that is present. It is `None` if the value is invalid.
     let mut methods = Vec::new();
     for (key, read) in METHODS {
         if let Some(value) = section.get(key) {
-            methods.push(value.read_table(read));
+            methods.push(value.read_table(|table| read(table, preset)));
         }
     }
     if section.get("bfd").is_some() {
@@ -180,7 +180,11 @@ fn read_connect_options(section: &Section<'_>) -> ConnectOptions {
 }
 
 /// Reads the table of an `http` check, or of an `https` check if `tls` is given.
-fn read_http(section: &Section<'_>, tls: Option<TlsConfig>) -> Option<CheckMethod> {
+fn read_http(
+    section: &Section<'_>,
+    preset: &CheckDefaults,
+    tls: Option<TlsConfig>,
+) -> Option<CheckMethod> {
     let cx = section.cx;
     let read_pattern = |key| syntax::parse_body_pattern(&section.get(key)?.string()?, cx);
 
@@ -188,7 +192,7 @@ fn read_http(section: &Section<'_>, tls: Option<TlsConfig>) -> Option<CheckMetho
     let version = section
         .choice("version", &HTTP_VERSIONS)
         .unwrap_or(HttpVersion::Http11);
-    let status = read_status_ranges(section).unwrap_or_else(|| vec![defaults::HTTP_STATUS]);
+    let status = read_status_ranges(section).unwrap_or_else(|| vec![preset.http_status.clone()]);
     let digest = section
         .get("digest")
         .and_then(|value| syntax::parse_digest(&value.string()?, cx));
@@ -238,7 +242,7 @@ fn read_host(section: &Section<'_>) -> Option<String> {
 }
 
 /// Reads the TLS keys of an `https` check, and loads the files that they name.
-fn read_tls(section: &Section<'_>) -> Option<TlsConfig> {
+fn read_tls(section: &Section<'_>, preset: &CheckDefaults) -> Option<TlsConfig> {
     // An empty string disables SNI.
     let server_name = match section.string("sni") {
         Some(name) if name.is_empty() => None,
@@ -260,9 +264,13 @@ fn read_tls(section: &Section<'_>) -> Option<TlsConfig> {
         return None;
     }
 
-    TlsConfig::load(server_name, files, section.cx.files.as_ref())
+    let tls = TlsConfig::load(server_name, files, section.cx.files.as_ref())
         .inspect_err(|error| section.error(error.to_string()))
-        .ok()
+        .ok()?;
+    Some(TlsConfig {
+        checks_dates: preset.checks_dates,
+        ..tls
+    })
 }
 
 fn read_udp(section: &Section<'_>) -> Option<CheckMethod> {

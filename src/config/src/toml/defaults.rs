@@ -9,6 +9,31 @@ pub const CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 /// The HTTP status codes that a check accepts.
 pub const HTTP_STATUS: RangeInclusive<u16> = 200..=299;
 pub const SMTP_HELO: &str = "hamesh.invalid";
+/// The port of a `dns` check that has no real server.
+pub const DNS_PORT: u16 = 53;
+
+/// The defaults that depend on the purpose of a check.
+pub struct CheckDefaults {
+    pub timeout: Duration,
+    pub http_status: RangeInclusive<u16>,
+    /// See [`crate::TlsConfig::checks_dates`].
+    pub checks_dates: bool,
+}
+
+/// The checks of real servers and of trackers, which request a page that is made for them.
+pub const HEALTH_CHECK: CheckDefaults = CheckDefaults {
+    timeout: CHECK_TIMEOUT,
+    http_status: HTTP_STATUS,
+    checks_dates: false,
+};
+
+/// Client checks, which request a site's front page. That may be slow or redirect, and a browser
+/// refuses an expired certificate.
+pub const CLIENT_CHECK: CheckDefaults = CheckDefaults {
+    timeout: Duration::from_secs(5),
+    http_status: 200..=399,
+    checks_dates: true,
+};
 
 /// Weighted least connections.
 pub const SCHEDULER: &str = "wlc";

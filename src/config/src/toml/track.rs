@@ -1,7 +1,7 @@
 //! Reads `track` and `client_check` lists, `[track_script.NAME]` and `[interface.NAME]`.
 
 use super::check::read_check;
-use super::defaults;
+use super::defaults::{self, CheckDefaults};
 use super::notify::{read_command, read_script_duration};
 use super::reader::{Section, Value};
 use crate::diagnostic::{Diagnostic, Spanned};
@@ -87,7 +87,7 @@ fn read_track(section: &Section<'_>) -> Option<Track> {
     let is_role = section.flag("role");
 
     let check = section.read_table("check", |table| {
-        read_network_check(table, Ipv4Addr::LOCALHOST.into())
+        read_network_check(table, Ipv4Addr::LOCALHOST.into(), &defaults::HEALTH_CHECK)
     });
     let targets = [
         section.string("interface").map(TrackTarget::Interface),
@@ -141,7 +141,8 @@ pub fn read_client_checks(parent: &Section<'_>, vips: &[IpAddr]) -> Vec<Spanned<
     let mut checks = Vec::new();
     for item in parent.list("client_check") {
         let span = item.span.clone();
-        let Some(check) = item.read_table(|table| read_network_check(table, first)) else {
+        let read = |table: &Section<'_>| read_network_check(table, first, &defaults::CLIENT_CHECK);
+        let Some(check) = item.read_table(read) else {
             continue;
         };
 
@@ -160,7 +161,11 @@ pub fn read_client_checks(parent: &Section<'_>, vips: &[IpAddr]) -> Vec<Spanned<
 }
 
 /// Reads a health check that uses the network, and has no real server.
-fn read_network_check(section: &Section<'_>, default_address: IpAddr) -> Option<TrackCheck> {
+fn read_network_check(
+    section: &Section<'_>,
+    default_address: IpAddr,
+    preset: &CheckDefaults,
+) -> Option<TrackCheck> {
     for key in ["retry_interval", "warmup", "slow", "loss"] {
         if let Some(value) = section.get(key) {
             section.cx.error(
@@ -170,8 +175,10 @@ fn read_network_check(section: &Section<'_>, default_address: IpAddr) -> Option<
         }
     }
 
-    let check = read_check(section)?;
-    let port = if check.method.uses_port() {
+    let check = read_check(section, preset)?;
+    let port = if matches!(check.method, CheckMethod::Dns { .. }) {
+        check.connect.port.unwrap_or(defaults::DNS_PORT)
+    } else if check.method.uses_port() {
         section.required("port")?;
         check.connect.port?
     } else if check.method == CheckMethod::Ping {

@@ -744,6 +744,40 @@ async fn ca_certificate_on_the_server_is_explained() {
 }
 
 #[tokio::test]
+async fn certificate_outside_its_dates_fails_only_a_client_check() {
+    for (first_year, last_year, expected) in [
+        (2020, 4096, None),
+        (2020, 2021, Some("expired on Jan  1 00:00:00 2021")),
+        (4000, 4096, Some("not valid until Jan  1 00:00:00 4000")),
+    ] {
+        let mut params = rcgen::CertificateParams::new(["127.0.0.1".to_owned()]).unwrap();
+        params.not_before = rcgen::date_time_ymd(first_year, 1, 1);
+        params.not_after = rcgen::date_time_ymd(last_year, 1, 1);
+        let (address, _) = tls_server_with(&[&rustls::version::TLS13], &params).await;
+
+        let run = async |checks_dates| {
+            let tls = Some(TlsConfig {
+                checks_dates,
+                ..TlsConfig::load(None, TlsFiles::default(), &Disk).unwrap()
+            });
+            check(
+                address,
+                &CheckMethod::Http(HttpCheck { tls, ..get() }),
+                TIMEOUT,
+            )
+            .await
+        };
+        assert_eq!(run(false).await, Ok(()));
+
+        let result = run(true).await;
+        match expected {
+            Some(phrase) => assert!(result.unwrap_err().contains(phrase), "{phrase}"),
+            None => assert_eq!(result, Ok(())),
+        }
+    }
+}
+
+#[tokio::test]
 async fn tls_verifies_certificate_only_with_ca() {
     let dir = tempfile::tempdir().unwrap();
     for version in [&rustls::version::TLS12, &rustls::version::TLS13] {

@@ -3,6 +3,7 @@
 use super::error::CheckError;
 use hamesh_config::{TlsConfig, TlsMaterial};
 use hamesh_kernel::thread::lock;
+use jiff::Timestamp;
 use rustls::client::Resumption;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::CryptoProvider;
@@ -18,6 +19,7 @@ use std::sync::{Arc, Mutex};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
+use x509_parser::parse_x509_certificate;
 
 /// The signature schemes that ring lacks (RFC 8446 section 4.2.3). A server aborts the handshake
 /// unless the client offers a scheme for its key.
@@ -57,7 +59,38 @@ pub(super) async fn connect(
 
     let client = client_config(tls).map_err(CheckError::skipped)?;
     let handshake = TlsConnector::from(client).connect(name, stream);
-    handshake.await.map_err(handshake_error)
+    let stream = handshake.await.map_err(handshake_error)?;
+
+    let (_, connection) = stream.get_ref();
+    if tls.checks_dates
+        && let Some([leaf, ..]) = connection.peer_certificates()
+    {
+        check_dates(leaf, Timestamp::now())?;
+    }
+    Ok(stream)
+}
+
+/// Fails if `now` is outside the validity of `certificate` (RFC 5280 section 4.1.2.5).
+///
+/// A certificate that cannot be parsed passes, because a browser may be more tolerant.
+fn check_dates(certificate: &CertificateDer<'_>, now: Timestamp) -> Result<(), CheckError> {
+    let Ok((_, certificate)) = parse_x509_certificate(certificate) else {
+        return Ok(());
+    };
+
+    let validity = certificate.validity();
+    if now.as_second() > validity.not_after.timestamp() {
+        let reason = format!("TLS: the certificate expired on {}", validity.not_after);
+        return Err(CheckError::Failed(reason));
+    }
+    if now.as_second() < validity.not_before.timestamp() {
+        let reason = format!(
+            "TLS: the certificate is not valid until {}",
+            validity.not_before
+        );
+        return Err(CheckError::Failed(reason));
+    }
+    Ok(())
 }
 
 /// Explains a failed handshake, with a way out if rustls may lack the server's algorithms.
