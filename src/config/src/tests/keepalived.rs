@@ -511,11 +511,8 @@ fn addresses_get_separate_vmacs_on_request() {
         ["vrrp.51@eth0 1", "vrrp1.51@eth2 1"]
     );
     let (parsed, warnings) = load_instance("virtual_ipaddress_excluded {\n10.0.0.7/24 use_vmac\n}");
-    assert!(parsed.macvlans().is_empty());
-    assert_eq!(
-        warnings,
-        ["`use_vmac` has no effect on an address without `dev`, as in keepalived"]
-    );
+    assert_eq!(devices(&parsed), ["vrrp.51@eth0 1"]);
+    assert!(warnings.is_empty(), "{warnings:?}");
 }
 
 #[test]

@@ -123,7 +123,7 @@ pub(super) struct VirtualAddresses {
     /// The lines of `virtual_ipaddress` that keepalived advertises and hamesh does not assign.
     pub advertised_only: Vec<IpAddr>,
     /// The addresses with the option `use_vmac`, each with its `dev`.
-    use_vmac: BTreeSet<(IpAddr, String)>,
+    use_vmac: BTreeSet<(IpAddr, Option<String>)>,
     /// All addresses so far, so that only a repeated one needs a search.
     seen: BTreeSet<IpAddr>,
 }
@@ -210,15 +210,8 @@ impl VirtualAddresses {
             return cx.recover("the first is used", || cx.reject(error.help(help)));
         }
 
-        if let Some(option) = words.iter().find(|word| is_vmac(word)) {
-            if let Some(device) = &options.device {
-                self.use_vmac.insert((ip, device.clone()));
-            } else {
-                cx.warn(
-                    &option.span,
-                    "`use_vmac` has no effect on an address without `dev`, as in keepalived",
-                );
-            }
+        if words.iter().any(is_vmac) {
+            self.use_vmac.insert((ip, options.device.clone()));
         }
 
         Some(address.map(|net| VipEntry { net, options }))
@@ -254,7 +247,7 @@ impl VirtualAddresses {
             let options = &mut entry.value.options;
 
             let interface = options.device.as_deref().unwrap_or(primary);
-            let requested = self.use_vmac.contains(&(address, interface.to_owned()));
+            let requested = self.use_vmac.contains(&(address, options.device.clone()));
             let fits_instance_vmac = interface == primary && Family::of(address) == family;
             let needs_own_vmac = if fits_instance_vmac {
                 requested && !vmac.use_vmac
