@@ -91,7 +91,7 @@ impl Link {
     ///
     /// The host's own packets would otherwise leave with the virtual MAC address, and the parent would
     /// ignore ARP requests for its own address. No metric outweighs a longer prefix, so that route is
-    /// omitted, unless the device `has_gateways` that need it.
+    /// omitted. If the device `has_gateways` that need one, the VIP gets the prefix of the LAN.
     pub fn behind_own_route(&self, mut vip: Vip, has_gateways: bool) -> Vip {
         let network = vip.network();
         let has_route = network.prefix_len() < network.max_prefix_len();
@@ -102,7 +102,10 @@ impl Link {
         for own in &self.networks {
             if network.contains(own) {
                 vip.attributes.route_metric = VIRTUAL_MAC_METRIC;
-            } else if own.contains(&network) && !has_gateways {
+            } else if own.contains(&network) && has_gateways {
+                vip.prefix_len = vip.prefix_len.min(own.prefix_len());
+                vip.attributes.route_metric = VIRTUAL_MAC_METRIC;
+            } else if own.contains(&network) {
                 vip.attributes.flags |= NO_PREFIX_ROUTE;
             }
         }
@@ -124,18 +127,23 @@ mod tests {
         };
 
         for (vip, has_gateways, expected) in [
-            ("10.0.0.100/24", true, (VIRTUAL_MAC_METRIC, 0)),
-            ("fd00::100/64", false, (VIRTUAL_MAC_METRIC, 0)),
-            ("10.0.0.100/25", false, (0, NO_PREFIX_ROUTE)),
-            ("10.0.0.100/25", true, (0, 0)),
-            ("10.0.0.100/32", false, (0, 0)),
-            ("10.8.0.100/24", false, (0, 0)),
-            ("fe80::100/64", false, (0, 0)),
+            ("10.0.0.100/24", true, (24, VIRTUAL_MAC_METRIC, 0)),
+            ("fd00::100/64", false, (64, VIRTUAL_MAC_METRIC, 0)),
+            ("10.0.0.100/25", false, (25, 0, NO_PREFIX_ROUTE)),
+            ("10.0.0.100/25", true, (24, VIRTUAL_MAC_METRIC, 0)),
+            ("fd00::100/112", true, (64, VIRTUAL_MAC_METRIC, 0)),
+            ("10.0.0.100/32", false, (32, 0, 0)),
+            ("10.8.0.100/24", false, (24, 0, 0)),
+            ("fe80::100/64", false, (64, 0, 0)),
         ] {
             let net: IpNet = vip.parse().unwrap();
-            let attributes = parent.behind_own_route(net.into(), has_gateways).attributes;
+            let Vip {
+                prefix_len,
+                attributes,
+                ..
+            } = parent.behind_own_route(net.into(), has_gateways);
             assert_eq!(
-                (attributes.route_metric, attributes.flags),
+                (prefix_len, attributes.route_metric, attributes.flags),
                 expected,
                 "{vip}"
             );
