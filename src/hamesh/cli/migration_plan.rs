@@ -166,8 +166,8 @@ fn print_consequences(config: &Config, creates_cluster: bool, held: &[&str]) {
 fn print_order(config: &Config) {
     if let Ok(Some(interface)) = block_on(find_displaced_lan(config)) {
         println!(
-            "- Migrate the MASTER first. The route of {interface} has a metric, so with `use_vmac`, \
-             the other hosts cannot reach a keepalived MASTER.\n  Each later host must be BACKUP \
+            "- Migrate the MASTER first. With `use_vmac`, keepalived's route wins over that of \
+             {interface}, so the other hosts cannot reach a keepalived MASTER.\n  Each later host must be BACKUP \
              when you migrate it. With `nopreempt`, restart its keepalived just before."
         );
     }

@@ -1,9 +1,9 @@
 //! Decides whether a keepalived MASTER can be reached by the hosts that are migrated before it.
 
-use hamesh_config::Config;
+use hamesh_config::{Config, Disk, FileSource};
 use hamesh_kernel::link;
 use hamesh_kernel::routing::Routes;
-use hamesh_model::address::is_ipv6_link_local;
+use hamesh_model::address::{NO_PREFIX_ROUTE, is_ipv6_link_local};
 use ipnet::IpNet;
 use nix::net::if_::if_nametoindex;
 use std::collections::BTreeSet;
@@ -18,7 +18,15 @@ pub async fn find_displaced_lan(config: &Config) -> Option<&str> {
     let (links, _) = link::connect().ok()?;
     let routes = Routes::new(links);
 
+    let own_addresses = Disk.interface_addresses();
+
     for (parent, network) in list_virtual_mac_networks(config) {
+        // A longer prefix wins whatever the metrics.
+        let mut lans = own_addresses.iter().filter(|own| own.interface == parent);
+        if lans.any(|own| own.address.contains(&network) && own.address.trunc() != network) {
+            return Some(parent);
+        }
+
         let vip_metric = match network {
             IpNet::V4(_) => 0,
             IpNet::V6(_) => IPV6_PREFIX_METRIC,
@@ -33,13 +41,17 @@ pub async fn find_displaced_lan(config: &Config) -> Option<&str> {
     None
 }
 
-/// Lists the network of each VIP on a virtual MAC device, with the parent of that device.
+/// Lists the network of each VIP that has a route on a virtual MAC device, with the parent of that device.
 fn list_virtual_mac_networks(config: &Config) -> BTreeSet<(&str, IpNet)> {
     let mut networks = BTreeSet::new();
     for instance in config.instances.values() {
         for entry in instance.entries() {
+            let has_route = entry.net.prefix_len() < entry.net.max_prefix_len()
+                && entry.options.attributes.flags & NO_PREFIX_ROUTE == 0;
+
             // Each interface has its own link-local network.
             if let Some(parent) = instance.macvlan_parent(instance.device_of(entry))
+                && has_route
                 && !is_ipv6_link_local(entry.addr())
             {
                 networks.insert((parent, entry.net.trunc()));
