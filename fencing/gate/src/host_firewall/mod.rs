@@ -15,6 +15,7 @@ use netlink_packet_netfilter::nftables::*;
 pub use rule::{ClientTraffic, HostChain};
 use rule::{Outcome, Packet};
 use std::collections::BTreeSet;
+use std::fs;
 use std::io;
 use std::net::SocketAddr;
 
@@ -64,12 +65,15 @@ pub fn find_fin_dropper(traffic: ClientTraffic<'_>) -> io::Result<Option<HostCha
 /// Returns those TCP `services` whose connections a REDIRECT or DNAT rule may translate. Such a rule
 /// needs connection tracking.
 ///
-/// Each rule is examined on its own, so the result can have too many services.
+/// Each rule is examined on its own, and a NAT table of iptables-legacy may translate anything, so
+/// the result can have too many services.
 ///
 /// # Errors
 /// A netlink request failed.
 pub fn find_translated(services: &BTreeSet<SocketAddr>) -> io::Result<BTreeSet<SocketAddr>> {
-    let mut translated = BTreeSet::new();
+    let mut translated = services.clone();
+    translated.retain(|service| has_legacy_nat(*service));
+
     let Some(mut socket) = NftSocket::open_if_supported()? else {
         return Ok(translated);
     };
@@ -96,6 +100,15 @@ pub fn find_translated(services: &BTreeSet<SocketAddr>) -> io::Result<BTreeSet<S
         }
     }
     Ok(translated)
+}
+
+/// Whether iptables-legacy has a NAT table in the family of `service`.
+fn has_legacy_nat(service: SocketAddr) -> bool {
+    let path = match service {
+        SocketAddr::V4(_) => "/proc/thread-self/net/ip_tables_names",
+        SocketAddr::V6(_) => "/proc/thread-self/net/ip6_tables_names",
+    };
+    fs::read_to_string(path).is_ok_and(|tables| tables.lines().any(|table| table == "nat"))
 }
 
 /// The families of the tables that the packets to `service` pass.
