@@ -402,8 +402,9 @@ impl Recorder {
             };
 
             log_transfer(&event.0);
+            let known = known.as_deref();
             if known.is_none_or(|known| known.transfer_position() < event.0.transfer_position()) {
-                if is_unplanned_move(&event.0) {
+                if is_unplanned_move(known, &event.0) {
                     self.history.count_unplanned_move(&event.0.vips);
                 }
                 self.history.record(event);
@@ -412,10 +413,17 @@ impl Recorder {
     }
 }
 
-fn is_unplanned_move(event: &Event) -> bool {
-    let transfer = event.transfer.as_ref();
-    event.code == EventCode::VipMoved
-        && transfer.is_some_and(|it| is_failure(it.cause) && it.from != it.to)
+/// Whether `event` gives a VIP to another node after a failure of its holder. If the VIP had no
+/// holder in between, the `previous` transfer has that failure.
+fn is_unplanned_move(previous: Option<&Event>, event: &Event) -> bool {
+    let release = match (&event.code, previous) {
+        (EventCode::VipMoved, _) => event,
+        (EventCode::VipAcquired, Some(previous)) if previous.code == EventCode::VipLost => previous,
+        _ => return false,
+    };
+
+    let transfers = release.transfer.as_ref().zip(event.transfer.as_ref());
+    transfers.is_some_and(|(release, grant)| is_failure(release.cause) && release.from != grant.to)
 }
 
 fn log_transfer(event: &Event) {
@@ -437,5 +445,35 @@ fn log_transfer(event: &Event) {
         tracing::info!(%vip, %from, %to, token, reason, "VIP holder changed");
     } else {
         tracing::warn!(%vip, %from, %to, token, reason, "VIP holder changed");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::history::TransferCause::{self, Available, Drained, Fault};
+    use hamesh_config::VipMode;
+
+    fn event(code: EventCode, from: Option<&str>, to: Option<&str>, cause: TransferCause) -> Event {
+        let from = from.map(str::to_owned);
+        let transfer = Transfer::new(from, to.map(str::to_owned), 1, cause, String::new());
+        NewEvent::transfer(code, Severity::Info, "web", VipMode::Vrrp, transfer).0
+    }
+
+    #[test]
+    fn failover_is_counted_with_and_without_a_gap() {
+        for (cause, next, is_unplanned) in [
+            (Fault, "db2", true),
+            (Fault, "db1", false),
+            (Drained, "db2", false),
+        ] {
+            let moved = event(EventCode::VipMoved, Some("db1"), Some(next), cause);
+            assert_eq!(is_unplanned_move(None, &moved), is_unplanned);
+
+            let lost = event(EventCode::VipLost, Some("db1"), None, cause);
+            let acquired = event(EventCode::VipAcquired, None, Some(next), Available);
+            assert!(!is_unplanned_move(None, &lost));
+            assert_eq!(is_unplanned_move(Some(&lost), &acquired), is_unplanned);
+        }
     }
 }
