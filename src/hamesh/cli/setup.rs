@@ -155,10 +155,9 @@ fn print_join_command(config: &Config) -> Result<(), Failure> {
     let token = provision::create_token(&client, Role::Director)?;
 
     // The token is the last word, so that the whole output can be passed to `hamesh join -`.
-    println!("\nOn the next host, run one of these within an hour.");
-    println!("For a pair, in which the gateway decides who serves:");
-    println!("\n  hamesh join {token} --pair tie-breaker\n");
-    println!("For three or more nodes, where `hamesh token` creates each further token:");
+    println!("\nOn the next host, run the command below within an hour.");
+    println!("For a pair, in which the gateway decides who serves, add `--pair tie-breaker`.");
+    println!("For three or more nodes, `hamesh token` creates each further token.");
     println!("\n  hamesh join {token}");
     Ok(())
 }
