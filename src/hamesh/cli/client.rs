@@ -119,17 +119,21 @@ impl Client {
 
     /// Sends `command` and returns the whole response.
     pub fn submit(&self, command: &AdminCommand) -> Result<CommandResponse, Failure> {
-        let waits_for_resources = matches!(
+        let moves_vips = matches!(
             command,
-            AdminCommand::MoveVip { .. } | AdminCommand::DrainNode { .. }
+            AdminCommand::MoveVip { .. }
+                | AdminCommand::UnpinVip { .. }
+                | AdminCommand::DrainNode { .. }
+                | AdminCommand::UndrainNode { .. }
         );
         let may_wait_for_leases = !matches!(
             command,
             AdminCommand::Reload | AdminCommand::ForceReload | AdminCommand::CreateToken { .. }
         );
 
-        let limit = if waits_for_resources {
-            // Only their holder knows the stop timeouts. This request detects a daemon that hangs.
+        let limit = if moves_vips {
+            // The configuration has the timeouts of resources and client checks. This request
+            // detects a daemon that hangs.
             self.summary()?;
             Duration::MAX
         } else if may_wait_for_leases {
@@ -228,7 +232,7 @@ impl Client {
         };
 
         let reason = match serde_json::from_slice(&self.read_body(body).await?) {
-            Ok(ErrorResponse { error }) => error,
+            Ok(ErrorResponse { error, .. }) => error,
             Err(_) => format!("the daemon responded with {}", head.status),
         };
         Err(Failure::new(code, reason))

@@ -405,7 +405,11 @@ fn removal_leaves_director_as_only_voter(dir: &Path) -> Result<()> {
     let run = |args: &[&str]| bed.cluster.command(LB1, args);
     ensure_fails(
         run(&["node", "drain", "witness"]),
-        &["exit status: 7", "lose its quorum", "Bring back lb2"],
+        &[
+            "exit status: 7",
+            "lose its quorum",
+            "Bring back or undrain lb2",
+        ],
     )?;
     run(&["node", "remove", "lb2"])?;
     bed.cluster.kill(WITNESS)?;

@@ -10,6 +10,7 @@ mod in_service;
 mod last_server;
 mod members;
 mod restarts;
+mod returns;
 mod servers;
 mod tie_breaker;
 mod vips;

@@ -22,6 +22,9 @@ const MAX_LISTED_NAMES: usize = 20;
 pub struct ErrorResponse {
     /// The reason, for a person to read.
     pub error: String,
+    /// Present and true if a command has moved a VIP, whose client check then fails.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub applied: bool,
 }
 
 /// The failure of a request, which is sent as an [`ErrorResponse`].
@@ -29,6 +32,8 @@ pub struct ErrorResponse {
 pub(super) struct ApiError {
     pub(super) status: StatusCode,
     pub(super) reason: String,
+    /// See [`ErrorResponse::applied`].
+    pub(super) is_applied: bool,
 }
 
 impl ApiError {
@@ -36,6 +41,7 @@ impl ApiError {
         Self {
             status,
             reason: reason.to_string(),
+            is_applied: false,
         }
     }
 }
@@ -44,7 +50,10 @@ impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
         let challenge =
             (self.status == StatusCode::UNAUTHORIZED).then_some([(WWW_AUTHENTICATE, "Bearer")]);
-        let body = Json(ErrorResponse { error: self.reason });
+        let body = Json(ErrorResponse {
+            error: self.reason,
+            applied: self.is_applied,
+        });
         (self.status, challenge, body).into_response()
     }
 }
@@ -112,7 +121,11 @@ pub(super) async fn convert_rejection(response: Response) -> Response {
 
     head.headers.remove(CONTENT_TYPE);
     head.headers.remove(CONTENT_LENGTH);
-    (head, Json(ErrorResponse { error })).into_response()
+    let body = ErrorResponse {
+        error,
+        applied: false,
+    };
+    (head, Json(body)).into_response()
 }
 
 pub(super) fn find_service<'a>(

@@ -16,7 +16,7 @@ const VOTERS_DURING_HANDOVER: usize = 2;
 pub enum Risk {
     #[error(
         "the cluster would lose its quorum if it were powered off without a clean stop. \
-         Bring back {} first",
+         Bring back or undrain {} first",
         .unavailable.join(", ")
     )]
     Quorum { unavailable: Vec<String> },
@@ -24,6 +24,12 @@ pub enum Risk {
     OnlyVote,
     #[error("no standby can take over vip.{}", summarize_names(.0))]
     NoSuccessor(Vec<String>),
+    #[error(
+        "no other director has the role that vip.{} follows. Switch that role first, for example \
+         with `patronictl switchover`",
+        summarize_names(.0)
+    )]
+    OnlyRole(Vec<String>),
     #[error("no other director announces vip.{}", summarize_names(.0))]
     LastAnnouncer(Vec<String>),
     #[error("vip.{} would be left without a standby", summarize_names(.0))]
@@ -41,18 +47,30 @@ pub enum Risk {
 pub fn check_drain(status: &Status, name: &str) -> Result<(), Risk> {
     check_votes(status, name)?;
 
-    require_none(status, Risk::NoSuccessor, |vip| {
-        vip.holder.as_deref() == Some(name) && vip.standbys.is_empty()
+    let lacks_target =
+        |vip: &VipStatus| vip.holder.as_deref() == Some(name) && vip.standbys.is_empty();
+    require_none(status, Risk::OnlyRole, |vip| {
+        lacks_target(vip) && !vip.other_role.is_empty()
     })?;
+    require_none(status, Risk::NoSuccessor, lacks_target)?;
 
     require_none(status, Risk::LastAnnouncer, |vip| {
         is_last_announcer(status, vip, name)
     })?;
 
     require_none(status, Risk::LastStandby, |vip| {
+        // With two directors, no drain can leave a standby, so a refusal would prevent nothing.
+        if vip.directors.len() == 2 {
+            return false;
+        }
+
         // The only standby of a drained holder becomes the holder.
-        let mut nodes = vip.holders().iter().chain(&vip.standbys);
-        vip.holders().len() <= 1 && vip.standbys.len() == 1 && nodes.any(|node| node == name)
+        let mut nodes = vip
+            .holders()
+            .iter()
+            .chain(&vip.standbys)
+            .chain(&vip.other_role);
+        vip.holders().len() <= 1 && vip.spare_nodes() == 1 && nodes.any(|node| node == name)
     })
 }
 
@@ -144,7 +162,7 @@ pub fn check_removal(status: &Status, name: &str) -> Result<(), Risk> {
     }
 
     require_none(status, Risk::NoSuccessor, |vip| {
-        vip.served == Some(false) && vip.standbys.is_empty() && vip.faults.is_empty()
+        vip.served == Some(false) && vip.spare_nodes() == 0 && vip.faults.is_empty()
     })
 }
 
@@ -263,6 +281,31 @@ mod tests {
 
         status.vips[0].standbys.clear();
         assert_eq!(check_drain(&status, "lb2"), Err(Risk::NoSuccessor(web())));
+    }
+
+    #[test]
+    fn one_of_two_directors_can_be_drained_while_the_other_can_serve() {
+        let mut status: Status = healthy_trio();
+        status.vips[0].directors.pop();
+        status.vips[0].standbys.pop();
+        for name in ["lb1", "lb2"] {
+            assert_eq!(check_drain(&status, name), Ok(()));
+        }
+
+        status.vips[0].standbys.clear();
+        assert_eq!(check_drain(&status, "lb2"), Err(Risk::NoSuccessor(web())));
+    }
+
+    #[test]
+    fn primary_is_drained_only_after_a_switch_of_the_role() {
+        let mut status: Status = healthy_trio();
+        let vip = &mut status.vips[0];
+        vip.other_role = std::mem::take(&mut vip.standbys);
+        assert_eq!(check_drain(&status, "lb2"), Err(Risk::OnlyRole(web())));
+        assert_eq!(check_drain(&status, "lb1"), Ok(()));
+
+        status.vips[0].other_role.pop();
+        assert_eq!(check_drain(&status, "lb1"), Err(Risk::LastStandby(web())));
     }
 
     #[test]

@@ -1,13 +1,13 @@
-//! Verifies a planned move with the client checks that passed before it.
+//! Verifies a planned move with the client checks of the VIPs that it has moved.
 
 use super::{AdminError, CommandHandler};
-use crate::status::clients::ClientTests;
-use crate::status::report::ClientState;
-use crate::status::snapshot::Snapshot;
+use crate::status::clients::{ClientTests, Verification};
 use hamesh_config::TrackCheck;
+use hamesh_model::resource::Phase;
 use hamesh_model::text::{quote_operand, summarize_names};
+use hamesh_node::host::resources::query_phase;
 use hamesh_state::command::NodeId;
-use std::collections::BTreeSet;
+use hamesh_state::state::State;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
@@ -15,42 +15,26 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The time for a director to learn of the move and to report, in addition to its check.
 const REPORT_TIME: Duration = Duration::from_secs(5);
 
-/// A VIP before a move.
+/// A VIP that has client checks, as it was before a move.
 pub(super) struct TestedVip {
     name: String,
-    holder: String,
+    holder: Option<String>,
     was_pinned: bool,
-    /// The positions of the client checks that have passed on some director, with any holder.
-    passed: BTreeSet<usize>,
-}
-
-/// The result of a [`TestedVip`]'s checks with its new holder.
-enum Verification {
-    Passed,
-    Failed(String),
-    Unknown,
+    /// The longest time until one of its checks has a result.
+    detection_time: Duration,
+    /// Whether its checks fail until the new holder has started the service.
+    has_resources: bool,
 }
 
 impl TestedVip {
-    fn verify(&self, snapshot: &Snapshot) -> Verification {
-        let tests = ClientTests::of(snapshot, &self.name);
-        let unproven = &self.passed - &tests.checks_in(ClientState::Ok);
-        if unproven.is_empty() {
-            return Verification::Passed;
-        }
+    /// The commands that return the VIP to its holder, unless that was the `target` of the move.
+    fn list_return_commands(&self, target: Option<&str>) -> Vec<String> {
+        let Some(holder) = self.holder.as_deref().filter(|it| Some(*it) != target) else {
+            return Vec::new();
+        };
 
-        // A check may still pass on a director that has no result yet.
-        let decided = &unproven - &tests.checks_in(ClientState::Pending);
-        let failure = tests.failures().find(|it| decided.contains(&it.index));
-        failure.map_or(Verification::Unknown, |it| {
-            Verification::Failed(it.description)
-        })
-    }
-
-    /// The commands that return the VIP to its holder.
-    fn list_undo_commands(&self) -> Vec<String> {
         let name = quote_operand(&self.name);
-        let mut commands = vec![format!("hamesh vip move {name} --to {}", self.holder)];
+        let mut commands = vec![format!("hamesh vip move {name} --to {holder}")];
         if !self.was_pinned {
             commands.push(format!("hamesh vip unpin {name}"));
         }
@@ -58,101 +42,157 @@ impl TestedVip {
     }
 }
 
+/// The command that has moved VIPs, with the node that it names.
+#[derive(Clone, Copy)]
+pub(super) enum MoveCommand<'a> {
+    Move(&'a str),
+    Unpin,
+    Drain(&'a str),
+    Undrain(&'a str),
+}
+
+impl MoveCommand<'_> {
+    /// Advises how to return the `failed` VIPs.
+    fn advise_undo(self, failed: &[&TestedVip]) -> String {
+        let returns = |target| {
+            failed
+                .iter()
+                .flat_map(move |vip| vip.list_return_commands(target))
+        };
+        let commands: Vec<_> = match self {
+            Self::Move(target) => returns(Some(target)).collect(),
+            Self::Unpin => returns(None).collect(),
+            Self::Drain(node) => {
+                let undrain = format!("hamesh node undrain {node}");
+                [undrain].into_iter().chain(returns(None)).collect()
+            }
+            Self::Undrain(node) => vec![format!("hamesh node drain {node}")],
+        };
+
+        if commands.is_empty() {
+            "Repair the holder, or move the VIP to another director".to_owned()
+        } else {
+            format!("To undo it, run `{}`", commands.join(" && "))
+        }
+    }
+}
+
 impl CommandHandler {
-    /// Lists the VIPs that have passed a client check, and whose group and holder `is_moving` selects.
-    pub(super) async fn list_tested_vips(
+    /// Lists the VIPs with client checks whose group, and holder in `before`, `is_moving` selects.
+    pub(super) fn list_tested_vips(
         &self,
-        is_moving: impl Fn(&str, NodeId) -> bool,
+        before: &State,
+        is_moving: impl Fn(&str, Option<NodeId>) -> bool,
     ) -> Vec<TestedVip> {
-        let snapshot = self.collector.snapshot().await;
+        let config = self.config.borrow().clone();
 
         let mut vips = Vec::new();
-        for name in snapshot.vip_names() {
-            let group = snapshot.group_of(name);
-            let Some(holder) = snapshot.state.holder_node(&group) else {
-                continue;
-            };
+        for (name, instance) in &config.instances {
+            let group = instance.group_name(name);
+            let holder = before.holder_node(group);
+            let times = instance
+                .client_checks
+                .iter()
+                .map(TrackCheck::detection_time);
 
-            let passed = ClientTests::of(&snapshot, name).proven;
-            if is_moving(&group, holder) && !passed.is_empty() {
+            if let Some(detection_time) = times.max()
+                && is_moving(group, holder)
+            {
                 vips.push(TestedVip {
-                    name: name.to_owned(),
-                    holder: snapshot.state.node_name(holder),
-                    was_pinned: snapshot.state.is_pinned(&group, holder),
-                    passed,
+                    name: name.clone(),
+                    holder: holder.map(|holder| before.node_name(holder)),
+                    was_pinned: holder.is_some_and(|holder| before.is_pinned(group, holder)),
+                    detection_time,
+                    has_resources: !instance.resources.is_empty(),
                 });
             }
         }
         vips
     }
 
-    /// Waits for the client checks of the moved `vips`, and returns a line for the response.
+    /// Waits for the client checks of the `vips` that `command` has moved. Returns its response,
+    /// which is `summary` and the result of the checks.
     ///
-    /// A failure moves nothing back, because the check may be wrong. Its message gives the commands
-    /// for that, after those in `undo`. A repeated move to `target` has none.
+    /// A failure moves nothing back, because the check may be wrong. It names the commands for that.
     pub(super) async fn verify_move(
         &self,
+        command: MoveCommand<'_>,
         vips: &[TestedVip],
-        target: Option<&str>,
-        mut undo: Vec<String>,
+        summary: String,
     ) -> Result<String, AdminError> {
         if vips.is_empty() {
-            return Ok(String::new());
+            return Ok(summary);
         }
 
-        let mut failures = Vec::new();
+        let mut failed = Vec::new();
+        let mut causes = Vec::new();
         let mut untested = Vec::new();
         for (vip, result) in vips.iter().zip(self.wait_for_results(vips).await) {
             match result {
                 Verification::Passed => {}
-                Verification::Unknown => untested.push(vip.name.clone()),
+                Verification::Pending | Verification::NotTested => untested.push(vip.name.clone()),
                 Verification::Failed(cause) => {
-                    failures.push(format!("vip.{}: {cause}", vip.name));
-                    if target != Some(&vip.holder) {
-                        undo.extend(vip.list_undo_commands());
-                    }
+                    failed.push(vip);
+                    causes.push(format!("vip.{}: {cause}", vip.name));
                 }
             }
         }
 
-        if !failures.is_empty() {
-            let advice = if undo.is_empty() {
-                "Repair the holder, or move the VIP to another director".to_owned()
-            } else {
-                format!("To undo it, run `{}`", undo.join(" && "))
-            };
+        if !failed.is_empty() {
             return Err(AdminError::ClientCheckFailed {
-                failures: failures.join("; "),
-                advice,
+                failures: causes.join("; "),
+                advice: command.advise_undo(&failed),
             });
         }
         Ok(if untested.is_empty() {
-            ".\nThe client checks pass with the new holder".to_owned()
+            format!("{summary}.\nThe client checks pass with the new holder")
         } else {
             let names = summarize_names(&untested);
-            format!(".\nNote: no director has tested vip.{names} with the new holder")
+            format!("{summary}.\nNote: no director has tested vip.{names} with the new holder")
         })
     }
 
-    /// Returns the result for each of `vips`, once all are known or their checks have had their time.
+    /// Returns the result for each of `vips`, once all are final or their checks have had their time.
     async fn wait_for_results(&self, vips: &[TestedVip]) -> Vec<Verification> {
-        let config = self.config.borrow().clone();
-        let instances = vips
-            .iter()
-            .filter_map(|vip| config.instances.get(&vip.name));
-        let checks = instances.flat_map(|instance| &instance.client_checks);
-        let longest = checks.map(TrackCheck::detection_time).max();
-        let deadline = Instant::now() + longest.unwrap_or_default() + REPORT_TIME;
+        let longest = vips.iter().map(|vip| vip.detection_time).max();
+        let limit = longest.unwrap_or_default() + REPORT_TIME;
+        let mut deadline = Instant::now() + limit;
 
         loop {
-            let snapshot = self.collector.snapshot().await;
-            let results: Vec<_> = vips.iter().map(|vip| vip.verify(&snapshot)).collect();
+            let results: Vec<_> = {
+                let snapshot = self.collector.snapshot().await;
+                let tests = vips.iter().map(|vip| ClientTests::of(&snapshot, &vip.name));
+                tests.map(|tests| tests.verify()).collect()
+            };
 
-            let is_open = results.iter().any(|it| matches!(it, Verification::Unknown));
+            let mut is_open = false;
+            for (vip, result) in vips.iter().zip(&results) {
+                // A failure may date from the start of the resources.
+                let awaits_start = vip.has_resources && matches!(result, Verification::Failed(_));
+                if awaits_start && self.is_starting(&vip.name).await {
+                    deadline = Instant::now() + limit;
+                }
+                is_open |= awaits_start || *result == Verification::Pending;
+            }
+
             if !is_open || Instant::now() >= deadline {
                 return results;
             }
             sleep(POLL_INTERVAL).await;
         }
+    }
+
+    /// Whether the holder of `vip` is starting its resources. It limits that by their timeouts.
+    async fn is_starting(&self, vip: &str) -> bool {
+        let config = self.config.borrow().clone();
+        let Some(holder) = self.cluster.state().holder_node(config.group_of(vip)) else {
+            return false;
+        };
+
+        let resources = config
+            .instances
+            .get(vip)
+            .map_or(&[][..], |it| &it.resources);
+        query_phase(&self.cluster, holder, vip, resources).await == Phase::Starting
     }
 }

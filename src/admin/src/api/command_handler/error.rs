@@ -112,7 +112,9 @@ pub enum AdminError {
     QuorumLost(ProposalError, NoQuorum),
     #[error("the peer has taken over. The change may still take effect, but {0}")]
     Deposed(NoQuorum),
-    #[error("it is not safe to take {node} out of service: {risk}. To accept that, add --force")]
+    #[error(
+        "it is not safe to take {node} out of service: {risk}. To accept the risk, add --force"
+    )]
     Unsafe { node: String, risk: Risk },
     #[error(
         "vip.{0} is an anycast VIP, so it cannot be moved or pinned: every healthy director \
@@ -170,6 +172,11 @@ pub enum AdminError {
 }
 
 impl AdminError {
+    /// Whether the command has had its full effect, although it fails.
+    pub(in crate::api) fn is_applied(&self) -> bool {
+        matches!(self, Self::ClientCheckFailed { .. })
+    }
+
     /// The HTTP status code of the error response.
     pub(in crate::api) fn status(&self) -> StatusCode {
         match self {

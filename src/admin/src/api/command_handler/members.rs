@@ -1,5 +1,6 @@
 //! Drains, removes and reconnects members.
 
+use super::client_checks::MoveCommand;
 use super::{AdminError, CommandHandler};
 use crate::status::maintenance::{Risk, check_drain, check_peer_has_stopped, check_removal};
 use crate::status::quorum_wait::ensure_quorum;
@@ -10,22 +11,22 @@ use hamesh_node::cluster::proposer::ProposalError;
 use hamesh_raft::RaftStatus;
 use hamesh_state::ClusterView;
 use hamesh_state::codec::REVOCATION_LEVEL;
-use hamesh_state::command::{Command, GroupName, NodeId, Role, public_name};
+use hamesh_state::command::{Command, GroupName, NodeId, Role, public_name, split_anycast_group};
 use hamesh_state::state::State;
 use hamesh_state::voters::MIN_REDUNDANT_VOTERS;
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 impl CommandHandler {
     /// Marks a node as drained, and waits until its VIPs and the leadership have moved away.
     pub(super) async fn drain_node(&self, name: String, force: bool) -> Result<String, AdminError> {
         let node = self.find_node(&name)?;
-        if !force {
-            let checked = self.ensure_safe(&name, check_drain).await;
-            checked.map_err(|error| self.explain_failed_drain(node, error))?;
+        if !force && let Err(error) = self.ensure_safe(&name, check_drain).await {
+            return Err(self.explain_failed_drain(node, error).await);
         }
 
-        let tested = self.list_tested_vips(|_, holder| holder == node).await;
         let state = self.cluster.state();
+        let tested = self.list_tested_vips(&state, |_, holder| holder == Some(node));
         let moving = self.instances_with_resources(|group| can_hand_over(&state, node, group));
         self.stop_resources(node, &moving).await?;
 
@@ -39,11 +40,10 @@ impl CommandHandler {
             .wait_until(|view, status| is_drain_complete(view, status, node))
             .await;
         if is_drained {
-            let undo = vec![format!("hamesh node undrain {name}")];
-            let verdict = self.verify_move(&tested, None, undo).await?;
-            return Ok(format!(
-                "{name} is drained: it holds no VIP and is not the leader{verdict}"
-            ));
+            let summary = describe_drain(&self.collector.collect().await, &name);
+            return self
+                .verify_move(MoveCommand::Drain(&name), &tested, summary)
+                .await;
         }
 
         let held = summarize_names(&held_groups(&self.cluster.state(), node));
@@ -53,18 +53,23 @@ impl CommandHandler {
             format!("it still holds {held}, because no other node is eligible")
         };
         let error = AdminError::DrainTimedOut { node: name, reason };
-        Err(self.explain_failed_drain(node, error))
+        Err(self.explain_failed_drain(node, error).await)
     }
 
     /// Adds advice to `error` if `node` holds a VIP that only an external router could take over.
     /// Such a router sends nothing as BACKUP, so its presence is unknown.
-    fn explain_failed_drain(&self, node: NodeId, error: AdminError) -> AdminError {
+    async fn explain_failed_drain(&self, node: NodeId, error: AdminError) -> AdminError {
+        let vips = self.collector.collect().await.vips;
+        let shared = vips.iter().filter(|vip| vip.directors.len() > 1);
+        let shared: BTreeSet<_> = shared.map(|vip| &vip.name).collect();
+
         let state = self.cluster.state();
         let config = self.config.borrow().clone();
         let needs_external_router = config.instances.iter().any(|(name, instance)| {
             let group = config.group_of(name).to_owned();
             instance.uses_vrrp()
                 && !instance.legacy_peers.is_empty()
+                && !shared.contains(name)
                 && state.holder_node(&group) == Some(node)
                 && !can_hand_over(&state, node, &group)
         });
@@ -80,7 +85,7 @@ impl CommandHandler {
 
     pub(super) async fn undrain_node(&self, name: &str) -> Result<String, AdminError> {
         let node = self.find_node(name)?;
-        let was_drained = self.cluster.state().is_drained(node);
+        let before = self.cluster.state();
 
         // The local state may lag, so the command is proposed in any case.
         self.propose(Command::Drain {
@@ -89,11 +94,21 @@ impl CommandHandler {
         })
         .await?;
 
-        if was_drained {
-            Ok(format!("{name} is back in service"))
-        } else {
-            Ok(format!("{name} is in service"))
+        if !before.is_drained(node) {
+            return Ok(format!("{name} is in service"));
         }
+
+        let summary = format!("{name} is back in service");
+        if !before.has_role(node, Role::Director) {
+            return Ok(summary);
+        }
+
+        // An anycast VIP does not move, because the other directors keep announcing it.
+        let groups = before.groups.keys();
+        let groups = groups.filter(|group| split_anycast_group(group).is_none());
+        let groups = groups.cloned().collect();
+        self.follow_returns(MoveCommand::Undrain(name), &before, &groups, summary)
+            .await
     }
 
     /// Removes a stopped node from the cluster, and waits until it has left the Raft membership.
@@ -195,12 +210,29 @@ impl CommandHandler {
     }
 }
 
-/// Whether `node` holds no VIP, is not the leader, and can stop without ending the quorum.
+/// Reports the drain of the node `name`, and the VIPs that it has left without a standby.
+fn describe_drain(status: &Status, name: &str) -> String {
+    let summary = format!("{name} is drained: it holds no VIP and is not the leader");
+
+    let exposed = status.vips.iter().filter(|vip| {
+        vip.spare_nodes() == 0 && vip.directors.iter().any(|director| director == name)
+    });
+    let exposed: Vec<_> = exposed.map(|vip| vip.name.clone()).collect();
+    if exposed.is_empty() {
+        return summary;
+    }
+
+    let names = summarize_names(&exposed);
+    format!("{summary}.\nThere is no standby for vip.{names} until `hamesh node undrain {name}`")
+}
+
+/// Whether the drained `node` holds no VIP, is not the leader, and can stop without ending the quorum.
 fn is_drain_complete(view: &ClusterView, status: &RaftStatus, node: NodeId) -> bool {
     let voters = view.effective.voters();
     let is_needed_for_quorum = voters.len() < MIN_REDUNDANT_VOTERS && voters.contains(&node);
 
-    held_groups(&view.state, node).is_empty()
+    view.state.is_drained(node)
+        && held_groups(&view.state, node).is_empty()
         && status.leader != Some(node)
         && !is_needed_for_quorum
 }

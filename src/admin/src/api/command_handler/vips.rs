@@ -1,5 +1,6 @@
 //! Moves and unpins VIPs, together with their resources.
 
+use super::client_checks::MoveCommand;
 use super::{AdminError, CommandHandler};
 use crate::api::error::NotFound;
 use crate::status::report::Status;
@@ -7,13 +8,14 @@ use hamesh_config::VipMode;
 use hamesh_model::InstanceName;
 use hamesh_model::resource::{MoveStep, Phase};
 use hamesh_model::text::quote_operand;
+use hamesh_node::cluster::proposer::ProposalError;
 use hamesh_node::cluster::rpc::RpcError;
 use hamesh_node::host::resources::{prepare_move, query_phase};
 use hamesh_node::problem::ProblemCode;
 use hamesh_raft::RaftStatus;
 use hamesh_state::ClusterView;
 use hamesh_state::command::{Command, GroupName, NodeId, public_name};
-use hamesh_state::state::State;
+use hamesh_state::state::{CommandError, State};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
@@ -31,7 +33,7 @@ impl CommandHandler {
         let group = self.find_group(&vip)?;
         let instances = self.instances_with_resources(|moving| *moving == group);
 
-        let tested = self.list_tested_vips(|moving, _| moving == group).await;
+        let tested = self.list_tested_vips(&self.cluster.state(), |moving, _| moving == group);
 
         // A director that has just released the group needs a moment to become a candidate again.
         let candidacy = self.wait_until(|view, _| {
@@ -46,29 +48,57 @@ impl CommandHandler {
             return Err(AdminError::ExternalMaster(vip));
         }
 
-        self.propose(Command::Pin {
+        let pin = Command::Pin {
             group: group.clone(),
             node: Some(node),
-        })
-        .await?;
+        };
+        if let Err(error) = self.propose(pin).await {
+            return Err(self.explain_refused_pin(&group, node, error).await.into());
+        }
 
         self.wait_for_holder(&group, node).await?;
         for instance in &instances {
             self.wait_for_resources(&group, node, instance).await?;
         }
 
-        let verdict = self.verify_move(&tested, Some(to), Vec::new()).await?;
-
         let companions = if group == vip {
             String::new()
         } else {
             format!(", with the rest of sync group {group}")
         };
-        Ok(format!(
+        let summary = format!(
             "{vip} is on {to}{companions}. Priorities and weighted trackers do not move it until \
-             `hamesh vip unpin {}`{verdict}",
+             `hamesh vip unpin {}`",
             quote_operand(&vip)
-        ))
+        );
+        self.verify_move(MoveCommand::Move(to), &tested, summary)
+            .await
+    }
+
+    /// Adds to `error` why `node` is no candidate for `group`, which the leader does not record.
+    async fn explain_refused_pin(
+        &self,
+        group: &GroupName,
+        node: NodeId,
+        error: ProposalError,
+    ) -> ProposalError {
+        let ProposalError::Refused(refusal) = &error else {
+            return error;
+        };
+        let Err(CommandError::NotCandidate { node, .. }) =
+            self.cluster.state().check_pin(group, node)
+        else {
+            return error;
+        };
+
+        let instances = self.config.borrow().instances_of(group);
+        let vip = instances.first().unwrap_or(group);
+        let explanation = self.collector.explain(vip).await;
+        let mut nodes = explanation.into_iter().flat_map(|it| it.nodes);
+        match nodes.find(|it| it.node == node) {
+            Some(it) => ProposalError::Refused(format!("{refusal} ({})", it.reason)),
+            None => error,
+        }
     }
 
     /// Readies the resources of the `instances` in `group` for a move to `target`. They keep
@@ -192,8 +222,22 @@ impl CommandHandler {
     pub(super) async fn unpin_vip(&self, vip: &str) -> Result<String, AdminError> {
         let group = self.find_group(vip)?;
         self.ensure_not_moving(&group).await?;
-        self.propose(Command::Pin { group, node: None }).await?;
-        Ok(format!("{vip} is unpinned; priorities apply again"))
+
+        let before = self.cluster.state();
+        self.propose(Command::Pin {
+            group: group.clone(),
+            node: None,
+        })
+        .await?;
+
+        let summary = format!("{vip} is unpinned; priorities apply again");
+        self.follow_returns(
+            MoveCommand::Unpin,
+            &before,
+            &BTreeSet::from([group]),
+            summary,
+        )
+        .await
     }
 
     /// Returns the group whose lease moves the VIP `name`, and rejects anycast VIPs. A member of a

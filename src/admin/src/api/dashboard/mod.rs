@@ -1,10 +1,10 @@
 //! The web dashboard: static files, embedded in the binary. The entry point is `assets/app.js`.
 
 use super::privacy::WithoutMessages;
-use axum::response::{IntoResponse, Response};
-use axum::{Extension, Router};
 use axum::http::header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE};
+use axum::response::{IntoResponse, Response};
 use axum::routing::get;
+use axum::{Extension, Router};
 
 /// The Content Security Policy, which allows only the daemon's own files and API. Trusted Types
 /// make the browser reject `innerHTML` and similar sinks.

@@ -93,7 +93,10 @@ pub(super) async fn send_command(
     // In a task of its own, the command is completed and recorded even if the client disconnects.
     match tokio::spawn(execute_and_record(api, peer, command)).await {
         Ok(Ok(response)) => Ok(Json(response)),
-        Ok(Err(error)) => Err(ApiError::new(error.status(), error)),
+        Ok(Err(error)) => Err(ApiError {
+            is_applied: error.is_applied(),
+            ..ApiError::new(error.status(), error)
+        }),
         Err(error) => Err(ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, error)),
     }
 }

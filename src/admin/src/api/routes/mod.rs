@@ -290,7 +290,7 @@ mod tests {
                 .await
                 .unwrap()
                 .into_parts();
-            let ErrorResponse { error } =
+            let ErrorResponse { error, .. } =
                 serde_json::from_slice(&to_bytes(body, usize::MAX).await.unwrap()).unwrap();
             assert!(
                 head.status == status && error.contains(reason),
