@@ -299,6 +299,11 @@ fn server_cells(server: &ServerStatus) -> [String; 8] {
     let mut state = vec![server.state.to_string()];
     state.extend(server.fallback.clone());
     state.extend(server.admin_override.clone());
+    state.extend(
+        server
+            .suspended_weight
+            .map(|it| format!("weight set to {it}")),
+    );
 
     let observations: Vec<_> = server
         .observations

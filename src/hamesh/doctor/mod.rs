@@ -29,6 +29,7 @@ use hamesh_admin::status::survey::Survey;
 use hamesh_config::Config;
 use hamesh_kernel::netns;
 use hamesh_state::command::Role;
+use std::cmp::Reverse;
 
 /// The host checks that must run in the daemon's network namespace.
 const NAMESPACE_CHECKS: [Check; 5] = [
@@ -124,7 +125,8 @@ fn skip(checks: &[Check], reason: &str) -> Findings {
 
 /// Reports the cluster's health, with its most serious problem.
 fn check_health(status: &Status) -> Finding {
-    let worst = status.problems.first();
+    // The first of the most severe ones, because causes precede their consequences.
+    let worst = status.problems.iter().min_by_key(|it| Reverse(it.severity));
     let message = format!(
         "{}: {}",
         status.health,

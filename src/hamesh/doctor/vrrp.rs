@@ -64,10 +64,10 @@ impl AdvertPath<'_> {
         }
     }
 
-    /// Returns the daemon's report that the standby defines the VIP differently than the holder.
-    fn find_mismatch<'s>(&self, status: &'s Status) -> Option<&'s Problem> {
+    /// Returns the problem with `code` that the standby has for the VIP.
+    fn find_problem<'s>(&self, status: &'s Status, code: &ProblemCode) -> Option<&'s Problem> {
         status.problems.iter().find(|problem| {
-            problem.code == ProblemCode::ConfigDrift
+            problem.code == *code
                 && problem.node.as_deref() == Some(self.standby)
                 && problem.concerns(self.vip)
         })
@@ -209,14 +209,18 @@ pub fn check(
     // A standby with another VRID ignores the advertisements, so its counter proves nothing.
     let mut findings = Vec::new();
     let mut pending = Vec::new();
+    let mut results = Vec::new();
     for path in paths {
-        match path.find_mismatch(status) {
-            Some(problem) => findings.push(Finding::of_problem(Outcome::Failed, problem)),
-            None => pending.push(path),
+        if let Some(problem) = path.find_problem(status, &ProblemCode::ConfigDrift) {
+            findings.push(Finding::of_problem(Outcome::Failed, problem));
+        } else if path.find_problem(status, &ProblemCode::OtherRole).is_some() {
+            let reason = "a director in another role ignores advertisements";
+            results.push((path, Delivery::Unknown(reason)));
+        } else {
+            pending.push(path);
         }
     }
 
-    let mut results = Vec::new();
     let start = Instant::now();
     while !pending.is_empty() {
         sleep(SURVEY_INTERVAL);

@@ -108,6 +108,11 @@ impl Problem {
         }
     }
 
+    /// Whether a failure puts `vips` into FAULT on `node`. Another role does so too, but is healthy.
+    pub fn is_failure(&self) -> bool {
+        self.fault && self.code != ProblemCode::OtherRole
+    }
+
     /// Whether `node` can hold `vips`, but may not serve their clients.
     pub fn impairs_service(&self) -> bool {
         !self.fault && self.severity > Severity::Info && self.code.has(ProblemTrait::ImpairsService)
@@ -122,7 +127,7 @@ impl Problem {
         if !self.vips.is_empty() {
             text += &format!("vip.{}: ", summarize_names(&self.vips));
         }
-        if self.fault {
+        if self.is_failure() {
             text += "FAULT, ";
         }
 

@@ -1,10 +1,10 @@
 //! The status, the commands and the history show what a client of the VIP gets.
 
 use super::shell::{command_line, ensure_result, run, wait_result};
-use crate::harness::TestCase;
+use crate::harness::{TestCase, hamesh};
 use crate::testbed::{DIRECTORS, LB1, LB2, LB3, Testbed, base_config, ensure_contains, network};
 use anyhow::{Context, Result, ensure};
-use hamesh_lab::cluster::{WITNESS, cluster_toml};
+use hamesh_lab::cluster::{Cluster, WITNESS, cluster_toml};
 use hamesh_lab::frame::FrameFilter;
 use hamesh_lab::host::{Host, Process, find_program};
 use hamesh_lab::topology::{PRIORITIES, Topology};
@@ -34,6 +34,8 @@ pub fn cases() -> Vec<TestCase> {
     let with_haproxy = |name, body| case(name, body).full().needs(&["nft", "haproxy"]);
     vec![
         case("move_to_a_blocked_standby_fails", move_to_blocked_standby),
+        case("every_move_in_a_pair_is_verified", moves_in_a_pair).full(),
+        case("commands_without_a_move_name_the_holder", no_return).full(),
         with_haproxy("frozen_proxy_is_critical", |dir| {
             frozen_proxy(dir, VrrpVariant::V3)
         }),
@@ -68,7 +70,7 @@ fn start_proxies(topology: &Topology) -> Result<Vec<Process>> {
 }
 
 /// Makes the firewall of `host` drop the packets that match `condition`.
-fn drop_packets(host: &Host, condition: &str) -> Result<()> {
+pub(super) fn drop_packets(host: &Host, condition: &str) -> Result<()> {
     let script = format!(
         "nft add table inet filter
         nft add chain inet filter input '{{ type filter hook input priority 0; }}'
@@ -97,6 +99,56 @@ fn move_to_blocked_standby(dir: &Path) -> Result<()> {
     let phrases = ["fails from lb1, lb3", "hamesh node undrain lb1 && "];
     ensure_result(host, "node drain lb1 --force", 1, &phrases)?;
     bed.ensure_never_two_owners()
+}
+
+fn form_pair(dir: &Path, keys: &str) -> Result<Testbed> {
+    let config = base_config(VrrpVariant::V3) + keys;
+    let mut bed = Testbed::new(network(dir)?, "lb1", |topology| {
+        let mut cluster = Cluster::configure(topology, hamesh(), &config)?;
+        cluster.init(&mut |_| {})?;
+        Ok(cluster)
+    })?;
+
+    bed.cluster.join(LB2, &mut |_| {})?;
+    wait_result(bed.host(LB1), "status", 0, &["ok from lb2"])?;
+    Ok(bed)
+}
+
+fn moves_in_a_pair(dir: &Path) -> Result<()> {
+    let bed = form_pair(dir, PING_CHECK)?;
+    let lb1 = bed.host(LB1);
+    let lb2 = bed.host(LB2);
+
+    // lb1 has never run the check.
+    drop_packets(lb2, "icmp type echo-request")?;
+    ensure_result(lb1, "vip move web --to lb2", 1, &["fails from lb1"])?;
+    let phrases = ["CRITICAL", "web is FAILING", "Only lb1 tests it"];
+    wait_result(lb1, "status", 1, &phrases)?;
+    ensure_result(lb1, "vip unpin web", 0, &["lb1 holds web", "checks pass"])?;
+    lb2.bash("nft delete table inet filter")?;
+
+    ensure_result(lb2, "vip move web --to lb2", 0, &["checks pass"])?;
+    drop_packets(lb1, "icmp type echo-request")?;
+    let phrases = ["fails from lb2", "`hamesh vip move web --to lb2`"];
+    ensure_result(lb2, "vip unpin web", 1, &phrases)?;
+
+    let phrases = ["no standby for vip.web", "checks pass"];
+    ensure_result(lb1, "node drain lb1", 0, &phrases)?;
+    ensure_result(lb1, "node drain lb2", 7, &["--force"])?;
+    let phrases = ["fails from lb2", "`hamesh node drain lb1`"];
+    ensure_result(lb1, "node undrain lb1", 1, &phrases)?;
+    bed.ensure_never_two_owners()
+}
+
+fn no_return(dir: &Path) -> Result<()> {
+    let bed = form_pair(dir, &format!("{PING_CHECK}nopreempt = true\n"))?;
+    let host = bed.host(LB1);
+    drop_packets(host, "icmp type echo-request")?;
+
+    ensure_result(host, "vip move web --to lb2", 0, &["checks pass"])?;
+    ensure_result(host, "vip unpin web", 0, &["lb2 holds web"])?;
+    ensure_result(host, "node drain lb1", 0, &["no standby for vip.web"])?;
+    ensure_result(host, "node undrain lb1", 0, &["lb2 holds web"]).map(drop)
 }
 
 fn frozen_proxy(dir: &Path, variant: VrrpVariant) -> Result<()> {

@@ -2,6 +2,7 @@
 //! other nodes.
 
 use super::browser::{Browser, ENTER, ESCAPE, PROGRAMS};
+use super::clients::drop_packets;
 use super::host_routes;
 use crate::harness::{TestCase, hamesh};
 use crate::testbed::{LB1, LB2, LB3, Testbed, base_config, ensure_contains, ip, network};
@@ -707,7 +708,7 @@ fn shows_a_failing_client_check(dir: &Path) -> Result<()> {
     browser.wait_text(FIRST_VIP, &["api"])?;
 
     // A check that fails on one director is a warning.
-    drop_icmp(bed.host(LB3), "echo-reply")?;
+    drop_packets(bed.host(LB3), "icmp type echo-reply")?;
     browser.wait_text(FIRST_VIP, &["web", "Degraded", "Failing", "from lb3"])?;
     browser.wait_text(".headline", &["fails on some directors"])?;
     browser.wait_text(".period.check-warning[aria-label*='from lb3']", &[])?;
@@ -715,7 +716,7 @@ fn shows_a_failing_client_check(dir: &Path) -> Result<()> {
     bed.host(LB3).bash("nft delete table inet filter")?;
     browser.wait_text("tr[data-vip=web] .clients", &["Passing", "lb2, lb3"])?;
 
-    drop_icmp(bed.host(LB2), "echo-request")?;
+    drop_packets(bed.host(LB2), "icmp type echo-request")?;
     browser.click("[aria-label='Move web']")?;
     browser.fill(TOKEN_FIELD, &format!("{TOKEN}{ENTER}"))?;
     browser.wait_text("dialog .callout", &["was carried out", "may not be served"])?;
@@ -851,16 +852,6 @@ pub(super) fn listen(host: &Host, port: u16) -> Result<Socket> {
     socket.bind(&SocketAddr::from(([0, 0, 0, 0], port)).into())?;
     socket.listen(4096)?;
     Ok(socket)
-}
-
-/// Makes the firewall of `host` drop the ICMP messages of one type.
-fn drop_icmp(host: &Host, icmp_type: &str) -> Result<()> {
-    let script = format!(
-        "nft add table inet filter
-        nft add chain inet filter input '{{ type filter hook input priority 0; }}'
-        nft add rule inet filter input icmp type {icmp_type} drop"
-    );
-    host.bash(&script).map(drop)
 }
 
 fn base_url() -> String {

@@ -96,7 +96,7 @@ fn shows_no_dead_node_as_serving(dir: &Path) -> Result<()> {
     browser.wait_text("dialog", &["web is on lb2", "API token"])?;
     bed.cluster.kill(LB2)?;
     bed.cluster.kill(WITNESS)?;
-    browser.wait_text("dialog", &["web is down"])?;
+    browser.wait_text("dialog", &["web is not reachable from this node"])?;
 
     // The frozen daemon responds only after the dialog is closed.
     bed.cluster.freeze(LB3)?;
@@ -107,9 +107,9 @@ fn shows_no_dead_node_as_serving(dir: &Path) -> Result<()> {
     browser.wait_text("#failures", &["Move web", "failed"])?;
     browser.click("#failures button")?;
 
-    browser.wait_text("#services tbody tr", &["VIP down"])?;
+    browser.wait_text("#services tbody tr", &["Unknown"])?;
     browser.click("#services th a")?;
-    browser.wait_text("main", &["VIP down", "web is down"])?;
+    browser.wait_text("main", &["Unknown", "web is not reachable from this node"])?;
     browser.wait_text("#servers td:nth-child(4)", &["unreachable"])
 }
 
@@ -165,19 +165,21 @@ fn drains_in_a_pair(dir: &Path) -> Result<()> {
     let (browser, _nginx) = start_browser(&bed, LB2)?;
 
     browser.click("[aria-label='Drain lb1']")?;
-    browser.wait_text("dialog", &["without a standby", "Accept this risk"])?;
+    browser.wait_text("dialog", &["will move", "no standby for web"])?;
     browser.fill(TOKEN_FIELD, &format!("{TOKEN}{ENTER}"))?;
+    browser.wait_text("dialog .callout.ok", &["lb1 is drained", "no standby"])?;
+    browser.click("dialog button")?;
+    bed.topology.wait_owner("lb2")?;
+    browser.wait_text(HOLDER, &["lb2"])?;
+
+    browser.click("[aria-label='Drain lb2']")?;
+    browser.wait_text("dialog", &["It is not safe", "Accept this risk"])?;
+    browser.click(CONFIRM)?;
     ensure!(
         browser.count("dialog input[type=checkbox]:invalid:focus")? == 1,
         "the dialog does not insist on the risk"
     );
-
-    browser.click("dialog input[type=checkbox]")?;
-    browser.press(":focus", ENTER)?;
-    browser.wait_text("dialog .callout.ok", &["lb1 is drained"])?;
     browser.click("dialog button")?;
-    bed.topology.wait_owner("lb2")?;
-    browser.wait_text(HOLDER, &["lb2"])?;
 
     browser.click("[aria-label='Undrain lb1']")?;
     browser.wait_text("dialog button:focus", &["Undrain"])?;

@@ -340,7 +340,7 @@ impl Site<'_> {
             format!("hamesh node undrain {}", self.nodes[drained].name())
         } else {
             self.drained = Some(index);
-            // Without --force, the only standby cannot be drained.
+            // Another host may be down, so that this one is the only standby.
             format!("hamesh node drain --force {}", self.nodes[index].name())
         };
         self.nodes[index].bash(&command).map(drop)

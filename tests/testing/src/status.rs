@@ -39,7 +39,7 @@ fn trio() -> Value {
         "served": true, "track": [], "health": "ok", "standbys": ["lb1", "lb3"], "faults": [],
         "candidates": [{ "node": "lb1", "priority": 100, "losses": 0, "hold_down_ms": 0 }],
         "mode": "vrrp", "announced_by": [], "resources": [], "single_points_of_failure": [],
-        "critical_racks": [],
+        "critical_racks": [], "availability": "served", "directors": ["lb1", "lb2", "lb3"],
     });
 
     json!({

@@ -17,7 +17,6 @@ struct Test<'a> {
     index: usize,
     name: &'a str,
     outcome: &'a ClientOutcome,
-    has_passed: bool,
     /// Whether the director is on the holder's LAN, as far as its probes show.
     reaches_holder: bool,
 }
@@ -27,16 +26,25 @@ pub(crate) struct ClientTests<'a> {
     snapshot: &'a Snapshot,
     vip: &'a str,
     tests: Vec<Test<'a>>,
-    /// The positions of the checks that have passed on any director, with any holder.
-    pub(crate) proven: BTreeSet<usize>,
 }
 
 /// A check that fails on some directors.
-pub(crate) struct ClientFailure {
+struct ClientFailure {
     /// The position of the check in its group's list.
-    pub(crate) index: usize,
+    index: usize,
     /// The check, the directors and the cause on the first of them.
-    pub(crate) description: String,
+    description: String,
+}
+
+/// The result of a VIP's checks with a new holder.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Verification {
+    /// Each check that runs passes on some director.
+    Passed,
+    /// This check fails on every director that runs it.
+    Failed(String),
+    Pending,
+    NotTested,
 }
 
 impl<'a> ClientTests<'a> {
@@ -45,7 +53,6 @@ impl<'a> ClientTests<'a> {
             snapshot,
             vip,
             tests: Vec::new(),
-            proven: BTreeSet::new(),
         };
         // Without a quorum, the holder is unknown.
         if snapshot.has_quorum() {
@@ -66,10 +73,6 @@ impl<'a> ClientTests<'a> {
             let Some(report) = CLIENT_REPORTS.read(&facts.values, vip) else {
                 continue;
             };
-            let checks = report.checks.iter().enumerate();
-            let passed = checks.filter(|(_, check)| check.has_passed);
-            self.proven.extend(passed.map(|(index, _)| index));
-
             if Some(*node) == holder || !snapshot.reachable.contains(node) {
                 continue;
             }
@@ -92,7 +95,6 @@ impl<'a> ClientTests<'a> {
                     } else {
                         &ClientOutcome::Pending
                     },
-                    has_passed: check.has_passed,
                     reaches_holder,
                 });
             }
@@ -106,7 +108,7 @@ impl<'a> ClientTests<'a> {
     }
 
     /// The positions of the checks that have `state` on some director.
-    pub(crate) fn checks_in(&self, state: ClientState) -> BTreeSet<usize> {
+    fn checks_in(&self, state: ClientState) -> BTreeSet<usize> {
         self.tests_in(state).map(|test| test.index).collect()
     }
 
@@ -116,7 +118,7 @@ impl<'a> ClientTests<'a> {
     }
 
     /// Lists the checks that fail on some director.
-    pub(crate) fn failures(&self) -> impl Iterator<Item = ClientFailure> {
+    fn failures(&self) -> impl Iterator<Item = ClientFailure> {
         let indices = self.checks_in(ClientState::Failing).into_iter();
         indices.filter_map(|index| {
             let mut failing: Vec<_> = self.tests_in(ClientState::Failing).collect();
@@ -149,6 +151,7 @@ impl<'a> ClientTests<'a> {
             Some(catalogue::client_check_failed(
                 severity,
                 &holder,
+                self.find_only_tester(failure.index),
                 self.vip,
                 failure.index,
                 failure.description,
@@ -156,19 +159,46 @@ impl<'a> ClientTests<'a> {
         })
     }
 
-    /// Whether the check at `index` fails on all directors that reach the holder, and has passed on
-    /// one of them. A check that never passed may be wrong, or blocked only between the directors.
+    /// Whether the check at `index` passes nowhere, and fails on all directors that reach the holder.
     fn is_outage(&self, index: usize) -> bool {
-        let mut has_passed = false;
+        let mut has_failed = false;
         for test in self.tests.iter().filter(|test| test.index == index) {
             match test.outcome {
                 ClientOutcome::Passing => return false,
                 ClientOutcome::Pending if test.reaches_holder => return false,
-                ClientOutcome::Failing(_) if test.reaches_holder => has_passed |= test.has_passed,
+                ClientOutcome::Failing(_) if test.reaches_holder => has_failed = true,
                 ClientOutcome::Pending | ClientOutcome::Failing(_) | ClientOutcome::Skipped(_) => {}
             }
         }
-        has_passed
+        has_failed
+    }
+
+    /// The director that runs the check at `index`, if no other one does.
+    fn find_only_tester(&self, index: usize) -> Option<&str> {
+        let mut testers = self
+            .tests
+            .iter()
+            .filter(|test| test.index == index && state_of(test.outcome) != ClientState::NotTested);
+        let first = testers.next()?;
+        testers.next().is_none().then_some(&first.director)
+    }
+
+    /// Judges a move to the current holder.
+    pub(crate) fn verify(&self) -> Verification {
+        let passing = self.checks_in(ClientState::Ok);
+        let pending = &self.checks_in(ClientState::Pending) - &passing;
+
+        // A check may still pass on a director that has no result yet.
+        let is_final = |index| !passing.contains(&index) && !pending.contains(&index);
+        if let Some(failure) = self.failures().find(|failure| is_final(failure.index)) {
+            Verification::Failed(failure.description)
+        } else if !pending.is_empty() {
+            Verification::Pending
+        } else if passing.is_empty() {
+            Verification::NotTested
+        } else {
+            Verification::Passed
+        }
     }
 
     /// Builds the entry in the status.
@@ -233,5 +263,69 @@ fn reason_of(outcome: &ClientOutcome) -> Option<&str> {
     match outcome {
         ClientOutcome::Failing(reason) | ClientOutcome::Skipped(reason) => Some(reason),
         ClientOutcome::Pending | ClientOutcome::Passing => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::status::fixtures::{LB1, LB2, LB3, TestCluster, VIP};
+    use ClientOutcome::{Passing, Pending};
+    use hamesh_fencing::placement::LanReachability;
+    use hamesh_node::problem::Problem;
+
+    fn failing() -> ClientOutcome {
+        ClientOutcome::Failing("connection refused".to_owned())
+    }
+
+    fn skipped() -> ClientOutcome {
+        ClientOutcome::Skipped("it is a real server".to_owned())
+    }
+
+    /// The problem and the verification if lb2 holds the VIP, and lb1 and lb3 have `outcomes`.
+    fn judge(outcomes: [ClientOutcome; 2]) -> (Option<Problem>, Verification) {
+        let mut cluster = TestCluster::with_holder(LB2);
+        for (node, outcome) in [LB1, LB3].into_iter().zip(outcomes) {
+            cluster.report_lan(node, LanReachability::Holder);
+            cluster.report_client_check(node, &outcome);
+        }
+
+        let snapshot = cluster.snapshot();
+        let tests = ClientTests::of(&snapshot, VIP);
+        let problem = tests.problems().next().map(|found| found.problem);
+        (problem, tests.verify())
+    }
+
+    #[test]
+    fn check_that_fails_on_every_tester_is_an_outage_without_an_earlier_success() {
+        for (outcomes, severity) in [
+            ([failing(), failing()], Some(Severity::Critical)),
+            ([failing(), skipped()], Some(Severity::Critical)),
+            ([failing(), Pending], Some(Severity::Warning)),
+            ([failing(), Passing], Some(Severity::Warning)),
+            ([Passing, Pending], None),
+        ] {
+            let (problem, verification) = judge(outcomes);
+            assert_eq!(problem.map(|problem| problem.severity), severity);
+            assert_eq!(
+                matches!(verification, Verification::Failed(_)),
+                severity == Some(Severity::Critical)
+            );
+        }
+    }
+
+    #[test]
+    fn move_is_verified_by_one_success() {
+        assert_eq!(judge([Passing, Pending]).1, Verification::Passed);
+        assert_eq!(judge([Passing, failing()]).1, Verification::Passed);
+        assert_eq!(judge([failing(), Pending]).1, Verification::Pending);
+        assert_eq!(judge([skipped(), skipped()]).1, Verification::NotTested);
+    }
+
+    #[test]
+    fn advice_names_the_only_tester() {
+        let advice = |outcomes| judge(outcomes).0.unwrap().advice.unwrap();
+        assert!(advice([failing(), skipped()]).contains("Only lb1 tests it"));
+        assert!(!advice([failing(), failing()]).contains("lb1"));
     }
 }

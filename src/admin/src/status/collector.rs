@@ -15,7 +15,8 @@ use super::maintenance::check_drain;
 use super::racks::RackLosses;
 use super::redundancy::Redundancy;
 use super::snapshot::{MeshStatus, Snapshot};
-use super::standing::Standings;
+use super::standing::{RankedMember, Standings};
+use super::verdicts;
 use crate::rollout::LocalStatus;
 use crate::status::report::{
     CandidateStatus, ClusterFormats, ClusterStatus, FaultStatus, GateState, Health, LinkStatus,
@@ -117,6 +118,8 @@ impl StatusCollector {
             problems,
         };
 
+        verdicts::set_service_states(&mut status);
+
         // Without a quorum, the status is too old to judge a drain by.
         if status.cluster.quorum {
             for index in 0..status.nodes.len() {
@@ -216,11 +219,29 @@ impl StatusCollector {
     /// Returns the service `name` with the real servers that `query` selects, if this node has it.
     pub fn service_page(&self, name: &str, query: &ServerQuery) -> Option<ServicePage> {
         let names = self.node_names();
-        match &self.health {
+        let mut page = match &self.health {
             Some(health) => health.service_page(name, query, &names),
             None => self
                 .idle_monitor()
                 .service_page(name, query, &names, &self.lvs.status().stats),
+        }?;
+
+        self.add_suspended_weights(&mut page.service);
+        Some(page)
+    }
+
+    /// The health monitor receives only the override that takes effect.
+    fn add_suspended_weights(&self, service: &mut ServiceStatus) {
+        let state = self.cluster.state();
+        for server in &mut service.servers {
+            if server.admin_override.is_none() {
+                continue;
+            }
+
+            let overrides = state.overrides_of(&service.name, server.address);
+            if overrides.is_drained || overrides.is_disabled {
+                server.suspended_weight = overrides.weight;
+            }
         }
     }
 
@@ -233,14 +254,18 @@ impl StatusCollector {
         let names = self.node_names();
         let idle_monitor = LazyCell::new(|| self.idle_monitor());
 
-        services
-            .iter()
-            .filter_map(move |service| match &self.health {
+        services.iter().filter_map(move |service| {
+            let mut listing = match &self.health {
                 Some(health) => health.service_listing(&service.name, &names),
                 None => {
                     idle_monitor.service_listing(&service.name, &names, &self.lvs.status().stats)
                 }
-            })
+            }?;
+
+            listing.state = service.state;
+            self.add_suspended_weights(&mut listing);
+            Some(listing)
+        })
     }
 
     fn services(&self) -> Vec<ServiceStatus> {
@@ -532,7 +557,7 @@ impl<'a> StatusBuilder<'a> {
         let faults = self
             .problems
             .iter()
-            .filter(|problem| problem.fault && problem.node.as_ref() == Some(&member.name));
+            .filter(|problem| problem.is_failure() && problem.node.as_ref() == Some(&member.name));
         let first_link = member.address.first();
         let links = snapshot.links.get(&id).into_iter().flatten();
 
@@ -640,7 +665,16 @@ impl<'a> StatusBuilder<'a> {
         let served = self.is_served(name, has_holder_or_master);
 
         let heir = group.and_then(|group| group.successor_as(Succession::Heir));
-        let standbys = self.standings.standbys(name);
+        let mut ranking = self.standings.rank(name);
+        ranking.retain(RankedMember::is_standby);
+        let standbys: Vec<_> = ranking.iter().map(|member| member.id).collect();
+        let (other_role, targets) = ranking.iter().partition(|member| member.has_other_role());
+        let names = |members: Vec<&RankedMember<'_>>| {
+            members
+                .iter()
+                .map(|member| member.name.to_owned())
+                .collect()
+        };
 
         let health = self.vip_health(name);
         let has_outlook = snapshot.quorum_obstacle().is_none()
@@ -659,6 +693,7 @@ impl<'a> StatusBuilder<'a> {
             announced_by,
             external_master,
             served,
+            availability: verdicts::availability(snapshot, served, self.problems_of(name)),
             clients: ClientTests::of(snapshot, name).status(),
             last_seen: if served == Some(true) {
                 None
@@ -684,7 +719,9 @@ impl<'a> StatusBuilder<'a> {
             },
             candidates,
             health,
-            standbys: snapshot.node_names(&standbys),
+            standbys: names(targets),
+            other_role: names(other_role),
+            directors: conclusions::list_directors(snapshot, name),
             heir: heir.map(|heir| state.session_owner(heir.sid)),
             survives_next_failure: outlook.as_ref().map(|it| matches!(it, Outlook::Survived)),
             single_points_of_failure: match &outlook {
@@ -804,7 +841,7 @@ impl<'a> StatusBuilder<'a> {
     fn faults(&self, vip: &str) -> Vec<FaultStatus> {
         let mut faults = Vec::new();
         for problem in self.problems_of(vip) {
-            if problem.fault
+            if problem.is_failure()
                 && let Some(node) = &problem.node
             {
                 faults.push(FaultStatus {

@@ -51,7 +51,7 @@ pub(super) fn node_state(snapshot: &Snapshot, node: NodeId, problems: &[Problem]
 
     if !snapshot.reachable.contains(&node) {
         NodeState::Unreachable
-    } else if own_problems.clone().any(|problem| problem.fault) {
+    } else if own_problems.clone().any(Problem::is_failure) {
         NodeState::Fault
     } else if lacks_lease_port {
         NodeState::NoLeasePort
@@ -65,6 +65,17 @@ pub(super) fn node_state(snapshot: &Snapshot, node: NodeId, problems: &[Problem]
     } else {
         NodeState::Up
     }
+}
+
+/// Names the directors that have a priority for `vip`, or whose configuration is unknown.
+pub(super) fn list_directors(snapshot: &Snapshot, vip: &str) -> Vec<String> {
+    let links = snapshot.peer_links();
+    let members = snapshot.state.members.iter();
+    let directors = members.filter(|(node, member)| {
+        member.role == Role::Director
+            && (links.get(vip, **node).is_some() || !snapshot.reachable.contains(node))
+    });
+    directors.map(|(_, member)| member.name.clone()).collect()
 }
 
 /// Returns the member whose firewall keeps the local node from reaching `node`.

@@ -206,7 +206,7 @@ impl Explainer<'_> {
         let mut standbys = self
             .ranking
             .iter()
-            .filter(|member| member.is_standby())
+            .filter(|member| member.is_standby() && !member.has_other_role())
             .peekable();
         let is_drained = self.snapshot.state.is_drained(holder.id);
 
@@ -222,6 +222,8 @@ impl Explainer<'_> {
             "is drained, and keeps the VIP until a standby can take it"
         } else if self.is_pinned(holder) {
             "holds it because `hamesh vip move` pinned it there"
+        } else if standbys.peek().is_none() && !self.vip.other_role.is_empty() {
+            "is the only director in the role that the VIP follows"
         } else if standbys.peek().is_none() {
             "is the only director that can hold it"
         } else if standbys.all(|standby| standby.priority() < holder.priority()) {
@@ -334,6 +336,7 @@ mod tests {
             announced_by: Vec::new(),
             external_master: None,
             served: None,
+            availability: Default::default(),
             clients: Default::default(),
             last_seen: None,
             pinned: pinned.map(str::to_owned),
@@ -348,6 +351,8 @@ mod tests {
             candidates: Vec::new(),
             health: Health::Ok,
             standbys: Vec::new(),
+            other_role: Vec::new(),
+            directors: Vec::new(),
             heir: None,
             survives_next_failure: None,
             single_points_of_failure: Vec::new(),

@@ -7,6 +7,7 @@ use hamesh_fencing::placement::LanReachability;
 use hamesh_fencing::tie_breaker;
 use hamesh_gossip::NodeFacts;
 use hamesh_mesh::transport::{ConnectFailure, ConnectionInfo, FailureCause, PeerConnectivity};
+use hamesh_node::cluster::client_report::ClientOutcome;
 use hamesh_node::failover::FailoverStatus;
 use hamesh_node::problem::Problem;
 use hamesh_raft::RaftStatus;
@@ -187,6 +188,15 @@ impl TestCluster {
             "reachability": reachability,
         });
         self.publish(node, &format!("lan/{VIP}"), &link.to_string());
+    }
+
+    /// Makes `node` report the `outcome` of a client check with the current holder of [`VIP`].
+    pub(super) fn report_client_check(&mut self, node: NodeId, outcome: &ClientOutcome) {
+        let report = serde_json::json!({
+            "token": self.state.holder(VIP).unwrap().token,
+            "checks": [{ "name": "tcp 203.0.113.10:80", "outcome": outcome, "has_passed": false }],
+        });
+        self.publish(node, &format!("clients/{VIP}"), &report.to_string());
     }
 
     /// Makes `node` report the source address of its advertisements for [`VIP`].

@@ -34,3 +34,4 @@ pub mod report;
 pub(crate) mod snapshot;
 mod standing;
 pub mod survey;
+mod verdicts;

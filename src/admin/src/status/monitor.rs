@@ -356,7 +356,9 @@ impl ProblemTracker {
                 Ending::Resolved => old.occurrence.describe_resolution(),
                 Ending::Obsolete => {
                     let summary = old.occurrence.summarize();
-                    format!("no longer checks for this problem: {summary}")
+                    format!(
+                        "stopped reporting this, because it was removed or cannot be tested now: {summary}"
+                    )
                 }
                 Ending::Hidden => {
                     self.active.insert(id, old);
@@ -371,7 +373,11 @@ impl ProblemTracker {
                 node,
                 message,
             );
-            events.push(event.with_vips(problem.vips).at(time));
+            // The checks of one VIP end together, with the same text.
+            let event = event.with_vips(problem.vips).at(time);
+            if !events.contains(&event) {
+                events.push(event);
+            }
         }
 
         events
@@ -635,7 +641,7 @@ mod tests {
             ),
             [
                 "cannot reach lb2",
-                "no longer checks for this problem: cannot reach lb2"
+                "stopped reporting this, because it was removed or cannot be tested now: cannot reach lb2"
             ]
         );
     }

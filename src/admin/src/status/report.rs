@@ -303,6 +303,9 @@ pub struct VipStatus {
     /// not. Null while the local node has no quorum, unless it has evidence of an outage. Also
     /// null after a start, until the holder's first report has arrived.
     pub served: Option<bool>,
+    /// The verdict that follows from `served`, `clients` and the quorum.
+    #[serde(default)]
+    pub availability: Availability,
     /// Whether its clients get an answer, according to its `client_check`.
     #[serde(default)]
     pub clients: ClientStatus,
@@ -331,6 +334,13 @@ pub struct VipStatus {
     pub health: Health,
     /// The nodes that can take over, in the order in which they would.
     pub standbys: Vec<String>,
+    /// The directors that can take over once they get the role that a tracker tests, such as the
+    /// replicas of a database. They count for the next failure, but are no target of a move.
+    #[serde(default)]
+    pub other_role: Vec<String>,
+    /// The directors that have a priority for it. An unreachable director counts as having one.
+    #[serde(default)]
+    pub directors: Vec<String>,
     /// The director that takes over after a crash of the holder, even while no disk works.
     pub heir: Option<String>,
     /// Whether its clients would be served after the failure of any one node, and it has no
@@ -343,7 +353,7 @@ pub struct VipStatus {
     /// The named racks whose loss would take it down, if the directors are in several. Empty if it
     /// has `single_points_of_failure`.
     pub critical_racks: Vec<String>,
-    /// The reachable nodes on which it is in FAULT.
+    /// The reachable nodes on which it is in FAULT, other than for their role.
     pub faults: Vec<FaultStatus>,
     /// When `holder` or `announced_by` last changed, if the history still has that event.
     #[serde(serialize_with = "timestamp::serialize_optional")]
@@ -362,8 +372,23 @@ impl VipStatus {
 
     /// The number of nodes that would remain to serve the VIP if one holder failed.
     pub fn spare_nodes(&self) -> usize {
-        self.holders().len().saturating_sub(1) + self.standbys.len()
+        self.holders().len().saturating_sub(1) + self.standbys.len() + self.other_role.len()
     }
+}
+
+/// Whether the clients of a VIP are served, as far as the local node can determine that.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum Availability {
+    Served,
+    /// It has a holder, but a client check fails on every director that reaches the holder.
+    ClientsFailing,
+    /// No node serves it.
+    Down,
+    /// The local node has no quorum and does not reach the VIP. It may be the one that is cut off.
+    Unreachable,
+    #[default]
+    Unknown,
 }
 
 /// The results of a VIP's client checks with its current holder.

@@ -36,6 +36,9 @@ pub(super) enum Standing<'a> {
     Drained,
     #[error("FAULT: {0}")]
     Fault(&'a str),
+    /// It lacks nothing but the role that a tracker tests.
+    #[error("{0}")]
+    OtherRole(&'a str),
     #[error("has not requested the lease yet")]
     NotCandidate,
     #[error("its configuration lacks this VIP, or gives it no priority")]
@@ -61,11 +64,19 @@ pub(super) struct RankedMember<'a> {
 }
 
 impl RankedMember<'_> {
+    /// Whether the member could replace a failed holder.
     pub(super) fn is_standby(&self) -> bool {
         matches!(
             self.standing,
-            Standing::Standby | Standing::DefinitionMismatch { is_complete: true }
+            Standing::Standby
+                | Standing::OtherRole(_)
+                | Standing::DefinitionMismatch { is_complete: true }
         )
+    }
+
+    /// Whether the member is a standby that takes over only together with a role.
+    pub(super) fn has_other_role(&self) -> bool {
+        matches!(self.standing, Standing::OtherRole(_))
     }
 
     pub(super) fn priority(&self) -> Option<u8> {
@@ -76,8 +87,8 @@ impl RankedMember<'_> {
 /// Ranks the members for each VIP.
 pub(super) struct Standings<'a> {
     snapshot: &'a Snapshot,
-    /// The first reason for FAULT, by VIP and node name.
-    faults: BTreeMap<(&'a str, &'a str), &'a str>,
+    /// The first reason for FAULT, by VIP and node name. A failure precedes another role.
+    faults: BTreeMap<(&'a str, &'a str), &'a Problem>,
     /// Why a node cannot renew leases, by its name.
     blocked: BTreeMap<&'a str, &'a str>,
     /// The VIPs and node names with a problem that only lowers the priority.
@@ -92,9 +103,11 @@ impl<'a> Standings<'a> {
         let mut faults = BTreeMap::new();
         for problem in problems.iter().filter(|problem| problem.fault) {
             for vip in &problem.vips {
-                faults
-                    .entry((&**vip, problem.node.as_deref().unwrap_or_default()))
-                    .or_insert(&*problem.message);
+                let node = problem.node.as_deref().unwrap_or_default();
+                let first = faults.entry((&**vip, node)).or_insert(problem);
+                if problem.is_failure() && !first.is_failure() {
+                    *first = problem;
+                }
             }
         }
 
@@ -342,6 +355,7 @@ impl<'a> Standings<'a> {
         let is_state_outdated = !self.stalling_voters.is_empty();
         let has_lost_session = is_state_outdated && snapshot.reports_no_session(id);
         let has_session = snapshot.state.has_live_session(id) && !has_lost_session;
+        let fault = self.faults.get(&(vip, &member.name)).copied();
 
         if member.role == Role::Witness {
             Some(Standing::Witness)
@@ -351,8 +365,8 @@ impl<'a> Standings<'a> {
             Some(Standing::Unreachable)
         } else if let Some(reason) = self.blocked.get(member.name.as_str()) {
             Some(Standing::CannotRenew(reason))
-        } else if let Some(reason) = self.faults.get(&(vip, &member.name)) {
-            Some(Standing::Fault(reason))
+        } else if let Some(fault) = fault.filter(|fault| fault.is_failure()) {
+            Some(Standing::Fault(&fault.message))
         } else if member.drained {
             Some(Standing::Drained)
         } else if snapshot.lagging.contains(&id) {
@@ -364,7 +378,7 @@ impl<'a> Standings<'a> {
         } else if !has_session {
             Some(Standing::NoSession)
         } else {
-            None
+            fault.map(|fault| Standing::OtherRole(&fault.message))
         }
     }
 }
@@ -403,6 +417,26 @@ mod tests {
             .into_iter()
             .map(|member| (member.id, member.standing.to_string(), member.reason))
             .collect()
+    }
+
+    #[test]
+    fn director_in_another_role_is_a_standby_unless_it_has_failed_too() {
+        let snapshot = TestCluster::with_holder(LB2).snapshot();
+        let problems_of = |node, found| {
+            let mut problems = ProblemSet::default();
+            problems.add_for([VIP.to_owned()], found);
+            problems.problems(Some(node)).collect::<Vec<_>>()
+        };
+        let problems = [
+            problems_of("lb1", catalogue::other_role("check /primary")),
+            problems_of("lb3", catalogue::other_role("check /primary")),
+            problems_of("lb3", catalogue::tracker_pending("check /health")),
+        ]
+        .concat();
+
+        let standings = Standings::new(&snapshot, &problems);
+        assert_eq!(standings.standbys(VIP), [LB1]);
+        assert!(standings.rank(VIP)[1].has_other_role());
     }
 
     #[test]

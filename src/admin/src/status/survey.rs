@@ -6,6 +6,7 @@ use hamesh_config::{Config, Disk, FileSource, InstanceConfig, InterfaceAddress};
 use hamesh_director::{DirectorStatus, InstanceStatus};
 use hamesh_kernel::clock::lease_now;
 use hamesh_mesh::transport::HandlerError;
+use hamesh_node::checks::track::TrackStatus;
 use hamesh_node::cluster::report::{InstanceReport, NodeReport};
 use hamesh_node::cluster::rpc::{self, GetReport, RpcError};
 use hamesh_node::cluster::timestamp;
@@ -113,8 +114,18 @@ async fn local_report(sources: &StatusCollector) -> NodeReport {
     let failover = sources.failover.status().await;
     let config = sources.config.borrow().clone();
 
+    // A director in another role is a standby, whose LAN needs the same tests.
+    let mut director = failover.director.clone();
+    director
+        .instances
+        .retain(|name, instance| match instance.vrrp.state.kind() {
+            StateKind::Init => false,
+            StateKind::Fault => has_other_role(&sources.trackers.status(name)),
+            StateKind::Backup | StateKind::Claiming | StateKind::Master => true,
+        });
+
     // Listing the addresses can wait for the kernel's RTNL lock.
-    let instances = spawn_blocking(move || instance_reports(&config, &failover.director));
+    let instances = spawn_blocking(move || instance_reports(&config, &director));
 
     NodeReport {
         instances: instances.await.unwrap_or_default(),
@@ -122,7 +133,13 @@ async fn local_report(sources: &StatusCollector) -> NodeReport {
     }
 }
 
-/// Describes the running VRRP instances, by name. Blocks.
+/// Whether some of `tracks` cause FAULT, although none of those is failing.
+fn has_other_role(tracks: &[TrackStatus]) -> bool {
+    let mut faults = tracks.iter().filter(|track| track.fault).peekable();
+    faults.peek().is_some() && faults.all(|track| !track.failing)
+}
+
+/// Describes the VRRP instances of `director`, by name. Blocks.
 fn instance_reports(
     config: &Config,
     director: &DirectorStatus,
@@ -142,7 +159,7 @@ fn instance_reports(
     reports
 }
 
-/// Describes one instance. Returns `None` if it does not use VRRP, or is in INIT or FAULT.
+/// Describes one instance. Returns `None` if it does not use VRRP.
 ///
 /// `host_addresses` are this host's addresses other than VIPs.
 fn instance_report(
@@ -151,7 +168,7 @@ fn instance_report(
     host_addresses: &[InterfaceAddress],
 ) -> Option<InstanceReport> {
     let state = status.vrrp.state.kind();
-    if !config.uses_vrrp() || matches!(state, StateKind::Init | StateKind::Fault) {
+    if !config.uses_vrrp() {
         return None;
     }
 

@@ -44,6 +44,6 @@ pub use peers::STALLED_KEY;
 pub use policy::stops_connections;
 pub use status::{
     NodeNames, ObservationStatus, ServerCounts, ServerPhase, ServerQuery, ServerState,
-    ServerStatus, ServerUse, ServicePage, ServiceStatus, StateFilter,
+    ServerStatus, ServerUse, ServicePage, ServiceState, ServiceStatus, StateFilter,
 };
 pub use target::{CheckReport, CheckResult, Target};

@@ -28,6 +28,9 @@ pub struct ServiceStatus {
     pub scheduler: String,
     /// Whether the weights of the healthy servers reach the service's quorum.
     pub quorum: bool,
+    /// The verdict on the service together with its VIP. Only the status of the cluster has it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub state: Option<ServiceState>,
     /// The IPVS counters, if the service is programmed on this node.
     pub traffic: Option<Traffic>,
     /// The weight of the sorry server while it is in the pool.
@@ -86,6 +89,7 @@ impl ServiceStatus {
             protocol: service.protocol.to_string().to_lowercase(),
             scheduler: service.scheduler.to_owned(),
             quorum,
+            state: None,
             traffic: total,
             sorry_server_weight,
             added: service.added.clone(),
@@ -95,6 +99,28 @@ impl ServiceStatus {
             servers,
         }
     }
+}
+
+/// Whether a service can serve its clients. The first state that applies is reported.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum ServiceState {
+    /// The local node cannot determine whether a director forwards to it.
+    Unknown,
+    /// Every real server is down.
+    AllDown,
+    /// The healthy servers do not reach the service's quorum.
+    BelowQuorum,
+    /// No node serves its VIP.
+    VipDown,
+    /// Its VIP fails a client check on every director that reaches the holder.
+    ClientsFailing,
+    /// Some servers are down.
+    Degraded,
+    /// Some servers are up, and none is down.
+    Healthy,
+    /// No server has a result.
+    Unchecked,
 }
 
 /// The number of real servers in each state. Each server is counted once.
@@ -234,6 +260,10 @@ pub struct ServerStatus {
     /// A description of the administrator's override.
     #[serde(rename = "override")]
     pub admin_override: Option<String>,
+    /// The weight that an administrator has set, while `override` names a drain or the like instead.
+    /// It applies again once the server is enabled.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub suspended_weight: Option<u32>,
     /// `backup` or `dropped by DNS`, for a server that is used only while no other is healthy.
     /// Ends in ` (in use)` during that time.
     pub fallback: Option<String>,

@@ -7,8 +7,8 @@ use crate::cli::output::{BAD, HEADING, PLAIN, WARNING, health_style, paint, seve
 use crate::cli::table::{or_dash, styled_table, yes_no};
 use anstyle::Style;
 use hamesh_admin::status::report::{
-    ClientState, ClusterFormats, ClusterStatus, Guarantee, Health, NodeState, NodeStatus,
-    QuorumObstacle, RackKind, Status, VipStatus,
+    Availability, ClientState, ClusterFormats, ClusterStatus, Guarantee, Health, NodeState,
+    NodeStatus, QuorumObstacle, RackKind, Status, VipStatus,
 };
 use hamesh_balancer::health::ServiceStatus;
 use hamesh_config::VipMode;
@@ -106,18 +106,21 @@ fn headline(status: &Status) -> String {
     );
     let mut parts = vec![format!("cluster {}: {health}", single_line(&cluster.name))];
 
-    let down = status.vips.iter().filter(|vip| vip.served == Some(false));
-    let down: Vec<_> = down.map(|vip| &vip.name).collect();
-    // Without a quorum, this node may be the one that is cut off.
-    let state = if cluster.quorum {
-        "DOWN"
-    } else {
-        "not reachable from here"
-    };
-    match down[..] {
-        [] => {}
-        [vip] => parts.push(paint(BAD, format!("{vip} is {state}"))),
-        _ => parts.push(paint(BAD, format!("{} VIPs are {state}", down.len()))),
+    for (availability, state) in [
+        (Availability::Down, "DOWN"),
+        (Availability::ClientsFailing, "FAILING for clients"),
+        (Availability::Unreachable, "not reachable from here"),
+    ] {
+        let vips = status
+            .vips
+            .iter()
+            .filter(|vip| vip.availability == availability);
+        let names: Vec<_> = vips.map(|vip| &vip.name).collect();
+        match names[..] {
+            [] => {}
+            [vip] => parts.push(paint(BAD, format!("{vip} is {state}"))),
+            _ => parts.push(paint(BAD, format!("{} VIPs are {state}", names.len()))),
+        }
     }
 
     match cluster.quorum_obstacle {
@@ -135,30 +138,35 @@ fn headline(status: &Status) -> String {
 /// The lines below the headline for the holders that may not serve their clients, such as one with
 /// a failing weighted tracker.
 fn impaired_holder_lines(status: &Status) -> String {
-    let mut lines = Vec::new();
-    for problem in status.problems.iter().filter(|it| it.impairs_service()) {
-        let Some(node) = &problem.node else {
-            continue;
-        };
+    let problems = status.problems.iter().filter(|it| it.impairs_service());
+    let problems: Vec<_> = problems.collect();
 
-        let held = status
-            .vips
-            .iter()
-            .filter(|vip| vip.holders().contains(node));
-        let names = held.map(|vip| vip.name.clone());
-        let names: Vec<_> = names.filter(|name| problem.concerns(name)).collect();
-        if !names.is_empty() {
-            let names = summarize_names(&names);
-            let line = format!(
-                "{node} holds {names}, but may not serve its clients: {}",
-                problem.message
-            );
-            lines.push(format!("\n{}", paint(WARNING, line)));
+    // The headline names the VIPs that certainly fail.
+    let mut impaired = BTreeMap::<_, Vec<_>>::new();
+    for vip in status
+        .vips
+        .iter()
+        .filter(|vip| vip.availability == Availability::Served)
+    {
+        for holder in vip.holders() {
+            let mut own = problems
+                .iter()
+                .filter(|it| it.node.as_ref() == Some(holder));
+            if own.any(|problem| problem.concerns(&vip.name)) {
+                impaired.entry(holder).or_default().push(vip.name.clone());
+            }
         }
     }
 
-    lines.truncate(MAX_IMPAIRED_HOLDERS);
-    lines.concat()
+    let lines = impaired
+        .iter()
+        .take(MAX_IMPAIRED_HOLDERS)
+        .map(|(node, vips)| {
+            let names = summarize_names(vips);
+            let line = format!("{node} holds {names}, but may not serve its clients");
+            format!("\n{}", paint(WARNING, line))
+        });
+    lines.collect()
 }
 
 /// Returns the line that stands for the items beyond `limit`.
@@ -509,7 +517,14 @@ fn holder_cell(vip: &VipStatus, has_quorum: bool) -> String {
 
 /// The STANDBYS cell. An anycast VIP needs none.
 fn standby_cell(vip: &VipStatus, standbys: &[String], has_quorum: bool) -> String {
-    match shorten(standbys, MAX_STANDBYS) {
+    let mut names = standbys.to_vec();
+    names.extend(
+        vip.other_role
+            .iter()
+            .map(|name| format!("{name} (other role)")),
+    );
+
+    match shorten(&names, MAX_STANDBYS) {
         Some(names) => names,
         None if !has_quorum => "unknown".to_owned(),
         None if vip.mode == VipMode::Anycast => "-".to_owned(),
@@ -660,10 +675,13 @@ mod tests {
         let mut status = healthy_trio();
         assert!(!headline(&status).contains("DOWN"));
 
-        status.vips[0].served = Some(false);
+        status.vips[0].availability = Availability::Down;
         assert!(headline(&status).contains("web is DOWN"));
 
-        status.cluster.quorum = false;
+        status.vips[0].availability = Availability::ClientsFailing;
+        assert!(headline(&status).contains("web is FAILING for clients"));
+
+        status.vips[0].availability = Availability::Unreachable;
         assert!(headline(&status).contains("web is not reachable from here"));
     }
 

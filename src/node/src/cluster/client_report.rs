@@ -18,7 +18,8 @@ pub struct ClientResult {
     /// The method and the destination, such as `http 10.0.0.100:80/`.
     pub name: String,
     pub outcome: ClientOutcome,
-    /// Whether the check has passed in this process, with any holder.
+    /// Always true, and never read. It belongs to the format levels up to 3, whose earlier builds
+    /// discard a report without it, and count a failure as an outage only if it is true.
     pub has_passed: bool,
 }
 

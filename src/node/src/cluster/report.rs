@@ -15,7 +15,7 @@ pub struct NodeReport {
     /// The node's wall clock.
     #[serde(serialize_with = "timestamp::serialize")]
     pub time: Timestamp,
-    /// Its VRRP instances that are not in FAULT, by name.
+    /// Its VRRP instances, by name, except those that a failure has put into FAULT.
     pub instances: BTreeMap<String, InstanceReport>,
 }
 

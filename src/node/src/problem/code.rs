@@ -129,7 +129,7 @@ problem_codes! {
     TrackerPending: Info [],
     UnidentifiedMaster: Info [],
     UpgradeIncomplete: Info [],
-    WaitingForPeer: Critical [BlocksQuorum, Hideable],
+    WaitingForPeer: Critical [BlocksQuorum, ConcernsOnlySender, Hideable],
 }
 
 impl ProblemCode {

@@ -2,6 +2,7 @@
 
 use super::{Fixture, create_cluster, ensure_clean_removal, renumber, run_section};
 use crate::host_checks::NetworkState;
+use crate::package::setup::ensure_exit;
 use crate::recipe::VIP;
 use crate::testbed::ensure_contains;
 use anyhow::{Result, ensure};
@@ -56,6 +57,7 @@ pub fn switchover(lab: &Fixture) -> Result<()> {
     let before = NetworkState::record(db2)?;
     create_cluster(&nodes, "witness")?;
     wait_primary(lab, db1)?;
+    ensure_replica_is_a_standby(db1)?;
 
     db1.bash(&format!("{PATRONICTL} switchover --candidate db2 --force"))?;
     wait_primary(lab, db2)?;
@@ -68,6 +70,26 @@ pub fn switchover(lab: &Fixture) -> Result<()> {
     })?;
 
     ensure_clean_removal(db2, &before)
+}
+
+/// Requires every report on `primary` to count db2 as a standby, but not as the target of a move.
+fn ensure_replica_is_a_standby(primary: &Container) -> Result<()> {
+    let status = primary.bash("hamesh status")?;
+    ensure_contains(&status, &["db2 (other role)", "survived"])?;
+    ensure!(
+        !status.contains("FAULT"),
+        "the replica has failed:\n{status}"
+    );
+
+    let metrics =
+        primary.bash("curl -s --unix-socket /run/hamesh/hamesh.sock http://localhost/metrics")?;
+    ensure_contains(&metrics, &["hamesh_vip_standbys{vip=\"main\"} 1"])?;
+    let report = primary.try_bash("hamesh doctor")?.stdout;
+    ensure_contains(&report, &["full MTU reach the other directors"])?;
+
+    let phrases = ["not a candidate", "does not have the role"];
+    ensure_exit(primary, "hamesh vip move main --to db2", 1, &phrases)?;
+    ensure_exit(primary, "hamesh node drain db1", 1, &["Switch that role"])
 }
 
 /// Waits until the VIP leads to `primary`, which accepts writes, and the cluster is healthy.

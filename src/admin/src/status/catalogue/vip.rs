@@ -76,13 +76,17 @@ pub fn unknown_standby() -> Occurrence {
 pub fn client_check_failed(
     severity: Severity,
     holder: &str,
+    only_tester: Option<&str>,
     vip: &str,
     index: usize,
     description: String,
 ) -> Occurrence {
+    let other_end = only_tester.map_or_default(|tester| {
+        format!(" Only {tester} tests it, so check the routes and the outgoing firewall there too.")
+    });
     let advice = format!(
-        "Check the service, the firewall and `hamesh doctor` on {holder}. The VIP stays there \
-         unless you run `hamesh vip move {} --to NODE`",
+        "Check the service, the firewall and `hamesh doctor` on {holder}.{other_end} The VIP stays \
+         on {holder} unless you run `hamesh vip move {} --to NODE`",
         quote_operand(vip)
     );
     let vip = vip.to_owned();

@@ -187,14 +187,7 @@ pub fn check_vips(
         let ranking = standings.rank(vip);
 
         let has_external_master = served_externally.contains(vip);
-        match find_holder_problem(
-            snapshot,
-            standings,
-            vip,
-            &ranking,
-            node_problems,
-            has_external_master,
-        ) {
+        match find_holder_problem(snapshot, standings, vip, &ranking, has_external_master) {
             Some(found) if is_explained_by_nodes(&ranking) => {
                 problems.add_for([vip.to_owned()], found.consequence());
             }
@@ -255,6 +248,7 @@ fn is_explained_by_nodes(ranking: &[RankedMember<'_>]) -> bool {
             | Standing::Lagging
             | Standing::Drained
             | Standing::Fault(_)
+            | Standing::OtherRole(_)
             | Standing::DefinitionMismatch { .. } => has_problem = true,
             Standing::Standby
             | Standing::Unknown
@@ -267,26 +261,12 @@ fn is_explained_by_nodes(ranking: &[RankedMember<'_>]) -> bool {
     has_problem
 }
 
-/// Whether some node could hold `vip` as soon as it gets the role that a tracker tests.
-fn has_standby_in_other_role(vip: &str, node_problems: &[Problem]) -> bool {
-    let faults = node_problems
-        .iter()
-        .filter(|problem| problem.fault && problem.concerns(vip));
-    let has_other_fault = |node: &Option<String>| {
-        let mut faults = faults.clone();
-        faults.any(|fault| fault.node == *node && fault.code != ProblemCode::OtherRole)
-    };
-
-    faults.clone().any(|fault| !has_other_fault(&fault.node))
-}
-
 /// Reports that `vip` has no holder, cannot leave a failed holder, or depends on a single node.
 fn find_holder_problem(
     snapshot: &Snapshot,
     standings: &Standings<'_>,
     vip: &str,
     ranking: &[RankedMember<'_>],
-    node_problems: &[Problem],
     has_external_master: bool,
 ) -> Option<Occurrence> {
     let holders = snapshot.holders(vip);
@@ -330,11 +310,9 @@ fn find_holder_problem(
     }
 
     if holders.len() <= 1 && !ranking.iter().any(|member| member.is_standby()) {
-        let has_other_role = has_standby_in_other_role(vip, node_problems);
         return Some(match mode {
             VipMode::Anycast => catalogue::single_announcer(vip),
             VipMode::Vrrp if snapshot.is_first_migrated() => catalogue::unknown_standby(),
-            VipMode::Vrrp | VipMode::Routed if has_other_role => return None,
             VipMode::Vrrp | VipMode::Routed => catalogue::no_standby(vip),
         });
     }

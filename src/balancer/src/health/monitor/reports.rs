@@ -266,6 +266,7 @@ impl HealthMonitor {
             } else {
                 input.admin_override.map(describe_override)
             },
+            suspended_weight: None,
             explanation: match Authority::of(service.config) {
                 _ if input.is_untested && !server.config.is_removed() => {
                     "added or enabled; waiting for a new check".to_owned()

@@ -35,7 +35,6 @@ pub fn start(config: watch::Receiver<Arc<Config>>, cluster: ClusterHandle) -> io
         tests: BTreeMap::new(),
         runs: JoinSet::new(),
         sender,
-        passed: BTreeSet::new(),
         published: BTreeMap::new(),
     };
     thread::spawn("clients", move || task.run(config, outcomes)).map(drop)
@@ -65,8 +64,6 @@ struct ClientTask {
     tests: BTreeMap<TestId, Test>,
     runs: JoinSet<()>,
     sender: OutcomeSender,
-    /// The configured checks that have passed with any holder.
-    passed: BTreeSet<TrackCheck>,
     published: BTreeMap<InstanceName, ClientReport>,
 }
 
@@ -97,7 +94,6 @@ impl ClientTask {
                     }
 
                     let current = config.borrow().clone();
-                    self.forget_removed_checks(&current);
                     self.update_tests(&current);
                 }
             }
@@ -106,22 +102,9 @@ impl ClientTask {
     }
 
     fn record(&mut self, id: &TestId, outcome: ClientOutcome) {
-        let Some(test) = self.tests.get_mut(id) else {
-            return;
-        };
-
-        if outcome == ClientOutcome::Passing {
-            self.passed.insert(id.check.clone());
+        if let Some(test) = self.tests.get_mut(id) {
+            test.outcome = outcome;
         }
-        test.outcome = outcome;
-    }
-
-    fn forget_removed_checks(&mut self, config: &Config) {
-        let configured = config.instances.values().flat_map(|it| &it.client_checks);
-        self.passed = configured
-            .filter(|check| self.passed.contains(check))
-            .cloned()
-            .collect();
     }
 
     /// Starts the tests of new holders and new checks, and ends the obsolete ones.
@@ -139,7 +122,8 @@ impl ClientTask {
         }
     }
 
-    /// Lists the checks of the groups that have a holder. The holder only reports its past successes.
+    /// Lists the checks of the groups that have a holder. The holder reports them as skipped, so that
+    /// the other nodes wait for its results after a move.
     fn list_tests(&self, config: &Config) -> BTreeSet<TestId> {
         let state = self.cluster.state();
         let own_addresses = LazyCell::new(|| Disk.interface_addresses());
@@ -181,7 +165,7 @@ impl ClientTask {
             report.checks.push(ClientResult {
                 name: id.check.to_string(),
                 outcome: test.outcome.clone(),
-                has_passed: self.passed.contains(&id.check),
+                has_passed: true,
             });
         }
 

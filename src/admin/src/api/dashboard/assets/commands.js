@@ -129,11 +129,13 @@ function predictDrain(name, status) {
   const moving = held.filter((vip) => vip.standbys.length > 0);
   const withdrawn = announced.filter((vip) => vip.announced_by.some((node) => remaining.includes(node)));
   const stranded = [...held, ...announced].filter((vip) => !moving.includes(vip) && !withdrawn.includes(vip));
+  const exposed = status.vips.filter((vip) => vip.directors.length === 2 && vip.directors.includes(name));
   return [
     stranded.length > 0 && `No node can take over ${names(stranded)}, so the drain will fail unless one becomes ready.`,
     moving.length > 0 && `${formatCount(moving.length, "VIP")} will move to other nodes: ${names(moving)}.`,
     withdrawn.length > 0 && `${name} will withdraw ${names(withdrawn)}.`,
     held.length + announced.length === 0 && `${name} serves no VIP.`,
+    exposed.length > 0 && `There will be no standby for ${names(exposed)}.`,
   ];
 }
 

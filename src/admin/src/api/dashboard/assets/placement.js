@@ -31,6 +31,7 @@ import { formatList } from "./format.js";
  * @property {{ state: "not_tested" | "ok" | "pending" | "failing" }} clients
  * @property {string | null} pinned
  * @property {string[]} standbys
+ * @property {string[]} directors
  * @property {string[]} other_role
  * @property {boolean | null} survives_next_failure
  * @property {{ node: string, reason: string }[]} faults

@@ -207,6 +207,7 @@ function healthMatrix(servers, status) {
         badge(SERVER_STATES[isDrained(server) ? "drained" : server.state]),
         server.fallback && tag(server.fallback),
         server.override && server.override !== "drained" && tag(server.override),
+        server.suspended_weight !== undefined && tag(`weight set to ${server.suspended_weight}`),
         explanation(server),
       ),
       directors.map((director) => result(server, director)),
