@@ -32,7 +32,7 @@ pub struct Options {
     /// Print the rows instead of playing them
     #[arg(long, conflicts_with = "publish")]
     list: bool,
-    /// Write the results of these rows into the manual's table
+    /// Write the results of these rows into the table in `tests/bench/README.md`
     #[arg(long)]
     publish: bool,
     /// Rows that are played at the same time. A row mostly waits, and needs less than half a core

@@ -34,7 +34,7 @@ use std::time::{Duration, Instant};
 pub struct Options {
     /// The rows to measure [default: all]
     rows: Vec<Row>,
-    /// Write the results of these rows into the manual's table
+    /// Write the results of these rows into the table in `tests/bench/README.md`
     #[arg(long)]
     publish: bool,
     /// Duration of each steady-state measurement; `effects`, `clients` and `change` have fixed durations

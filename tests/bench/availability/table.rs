@@ -1,4 +1,4 @@
-//! The table of results, for the terminal and for the manual.
+//! The table of results, for the terminal and for `tests/bench/README.md`.
 
 use super::rating::{Comparison, Measurement, Rating};
 use super::situations::{self, Situation};

@@ -1,4 +1,4 @@
-//! Writes the cost table into the manual.
+//! Writes the cost table into `tests/bench/README.md`.
 
 use super::Row;
 use super::figure::{Figure, HEADER};
