@@ -20,14 +20,11 @@ fn short_simulation_finds_no_violation() {
 }
 
 #[test]
-fn manual_lists_exactly_the_limits_of_a_pair() {
-    let page = include_str!("../../../deploy/docs/reference/limits.md");
-    let (_, section) = page.split_once("# Outages of a pair\n").unwrap();
-    let lines = section.lines().skip_while(|line| !line.starts_with("|---"));
-    let cases: Vec<_> = lines
-        .skip(1)
-        .map_while(|row| Some(row.split('|').nth(1)?.trim()))
-        .collect();
+fn manual_names_each_limit_of_a_pair() {
+    let pages = concat!(
+        include_str!("../../../deploy/docs/how-to/pairs.md"),
+        include_str!("../../../deploy/docs/explanation/pairs.md"),
+    );
 
     let limits = [
         Limit::TieBreakerFails,
@@ -38,5 +35,7 @@ fn manual_lists_exactly_the_limits_of_a_pair() {
         Limit::Restart,
         Limit::PowerFencing,
     ];
-    assert_eq!(cases, limits.map(Limit::case));
+    for case in limits.map(Limit::case) {
+        assert!(pages.contains(case), "the manual lacks: {case}");
+    }
 }

@@ -7,6 +7,8 @@ const PAGES: [&str; 2] = [
     include_str!("../../../../deploy/docs/how-to/operations.md"),
     include_str!("../../../../deploy/docs/how-to/hosts.md"),
 ];
+/// The only section of these pages that is not a task.
+const LIMITS_HEADING: &str = "Limits";
 const MANUAL_SUBNET: &str = "10.0.0.";
 const LAB_SUBNET: &str = "10.77.0.";
 /// Stands for any text within a line of output.
@@ -39,6 +41,7 @@ fn sections() -> impl Iterator<Item = (&'static str, &'static str)> {
         .iter()
         .flat_map(|page| page.split("\n## ").skip(1))
         .filter_map(|section| section.split_once('\n'))
+        .filter(|(heading, _)| *heading != LIMITS_HEADING)
 }
 
 impl Task {

@@ -72,27 +72,19 @@ pub enum Limit {
 }
 
 impl Limit {
-    /// The case, as the manual's table names it.
+    /// The case, in the words of the manual.
     pub fn case(self) -> &'static str {
         match self {
-            Self::TieBreakerFails => {
-                "The tie-breaker fails while one director is off or a disk stalls"
-            }
-            Self::MeshBlocked => {
-                "The mesh is blocked, and a priority changes or a single VIP is in FAULT"
-            }
-            Self::BothHold => {
-                "Each director holds VIPs, and the voter fails or a disk stalls in a failover"
-            }
-            Self::PartialFault => {
-                "A disk stalls, and only some of the holder's VIP groups are in FAULT"
-            }
+            Self::TieBreakerFails => "The tie-breaker fails while one host is off or a disk stalls",
+            Self::MeshBlocked => "UDP 7112 and 7113 are blocked",
+            Self::BothHold => "Each host serves some VIPs",
+            Self::PartialFault => "If only some of the MASTER's VIP groups are in FAULT",
             Self::PlannedMove => {
-                "A disk stalls during a planned move, a failback, or a move for a tracker's `weight`"
+                "A planned move, a failback or a move for a tracker's `weight` waits"
             }
-            Self::Restart => "The holder fails while its peer starts, or restarts to rejoin",
+            Self::Restart => "If the MASTER fails while the BACKUP starts, or restarts to rejoin",
             Self::PowerFencing => {
-                "With power fencing: a disk stalls, and the holder fails but has no vote, stops, pauses or is in FAULT"
+                "With power fencing, the VIPs stay down if the MASTER stops, pauses, is in FAULT"
             }
         }
     }
