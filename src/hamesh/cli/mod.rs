@@ -65,7 +65,8 @@ use std::process::ExitCode;
   hamesh status                                        # show the nodes and who holds each VIP
   hamesh vip move web --to lb2                         # move a VIP
   hamesh migrate --dry-run                             # check a host that runs keepalived
-  hamesh help init                                     # show the examples of a command")]
+  hamesh help init                                     # show the examples of a command
+  less /usr/share/doc/hamesh/docs/README.md            # read the manual, also in an outage")]
 enum Command {
     /// Create a cluster on this node, and start the service.
     Init(setup::InitArgs),

@@ -1,6 +1,7 @@
 //! The routine tasks of the manual, with its commands and its output, under traffic.
 
 mod new_names;
+mod outage;
 mod page;
 pub mod racks;
 mod site;
@@ -97,6 +98,16 @@ pub fn cases() -> Vec<TestCase> {
         case("tasks::old_names_are_removed_first", |lab| {
             new_names::replacement_is_followed(lab, "Old host first")
         })
+        .needs(&["haproxy"]),
+        case(
+            "tasks::outage_steps_restore_the_vip_of_a_pair",
+            outage::steps_restore_the_vip_of_a_pair,
+        )
+        .needs(&["haproxy"]),
+        case(
+            "tasks::outage_steps_restore_the_vip_of_three_hosts",
+            outage::steps_restore_the_vip_of_three_hosts,
+        )
         .needs(&["haproxy"]),
     ]
 }

@@ -12,7 +12,7 @@ use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 1);
+pub const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 1);
 const PACKAGE: &str = "/root/hamesh_0.2.0_amd64.deb";
 const NEXT_PACKAGE: &str = "/root/new/hamesh_0.2.1_amd64.deb";
 /// The part of a disk image that matters to hamesh.
