@@ -37,7 +37,7 @@ pub fn tutorial_is_followed(dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Boots the hosts of the tutorial's table, one at a time, because the guest has one CPU.
+/// Boots the hosts of the tutorial, one at a time, because the guest has one CPU.
 fn boot_hosts(lab: &Fixture) -> Result<Terminals> {
     let mut terminals = Terminals::default();
     for name in ["lb1", "lb2", "lb3", "old", "web1", "web2", "pc"] {
