@@ -10,6 +10,7 @@ use hamesh_lab::container::Container;
 use hamesh_lab::wait::wait_for;
 use std::net::Ipv4Addr;
 
+const TUTORIAL: &str = include_str!("../../../../deploy/docs/tutorials/two-haproxy-hosts.md");
 const SECOND_VIP: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 101);
 
 pub fn haproxy(lab: &Fixture) -> Result<()> {
@@ -65,6 +66,11 @@ pub fn haproxy_pair(lab: &Fixture) -> Result<()> {
         &["guarantee: tie-breaker 10.0.0.1", "192.168.99.12:7112"],
     )?;
     wait_served_by(lab, VIP, "lb1")?;
+    let table = lb1.bash("hamesh status | sed -n 1,4p")?;
+    ensure_contains(TUTORIAL, &[&table])?;
+
+    ensure_full_proxy_keeps_vip(lab, lb1)?;
+    ensure_lost_backends_are_reported(&nodes)?;
 
     lb1.bash("systemctl stop haproxy")?;
     wait_served_by(lab, VIP, "lb2")?;
@@ -76,6 +82,62 @@ pub fn haproxy_pair(lab: &Fixture) -> Result<()> {
     wait_served_by(lab, VIP, "lb1")?;
 
     ensure_clean_removal(lb1, &before)
+}
+
+/// Opens more connections than the HAProxy of `holder` accepts, for longer than its checks need to fail.
+fn ensure_full_proxy_keeps_vip(lab: &Fixture, holder: &Container) -> Result<()> {
+    let token = holder.status()?.vips.remove(0).token;
+
+    let exit_code = lab.client().bash(&format!(
+        "ulimit -n 9000
+         for _ in $(seq 8300); do exec {{socket}}<>/dev/tcp/{VIP}/80; done
+         bash -c 'curl -s --noproxy \\* -m 8 http://{VIP}/; echo $?'"
+    ))?;
+    ensure!(
+        exit_code == "28\n",
+        "a request did not time out: {exit_code}"
+    );
+
+    wait_served_by(lab, VIP, holder.name())?;
+    let vip = holder.status()?.vips.remove(0);
+    ensure!(vip.token == token, "the VIP has moved under load");
+    Ok(())
+}
+
+/// Cuts each host off from the web servers, which must show in the status and move nothing.
+fn ensure_lost_backends_are_reported(nodes: &[Container; 2]) -> Result<()> {
+    let [lb1, _] = nodes;
+    let token = lb1.status()?.vips.remove(0).token;
+
+    for node in nodes {
+        let change_routes = |verb| {
+            let routes = WEB_SERVERS.map(|server| format!("ip route {verb} unreachable {server}"));
+            node.bash(&routes.join("\n"))
+        };
+
+        change_routes("add")?;
+        wait_for("the failed tracker in the status", || {
+            let status = lb1.try_bash("hamesh status")?.stdout;
+            ensure_contains(
+                &status,
+                &["/backends", &format!("{}: vip.main", node.name())],
+            )?;
+            // A holder without backends fails the client check, and then has no outlook.
+            let outlook = if node.name() == "lb1" {
+                "FAILING"
+            } else {
+                "doubtful"
+            };
+            ensure_contains(&status, &[outlook])
+        })?;
+
+        change_routes("delete")?;
+        lb1.bash("hamesh status --wait=50s --check")?;
+    }
+
+    let vip = lb1.status()?.vips.remove(0);
+    ensure!(vip.token == token, "the weighted tracker has moved the VIP");
+    Ok(())
 }
 
 /// The commands and the `cluster.toml` of the README.
@@ -110,8 +172,7 @@ pub fn quick_start(lab: &Fixture) -> Result<()> {
 }
 
 fn tutorial_cluster_file() -> Result<&'static str> {
-    let page = include_str!("../../../../deploy/docs/tutorials/two-haproxy-hosts.md");
-    let (_, rest) = page.split_once("```toml\n").context("no TOML block")?;
+    let (_, rest) = TUTORIAL.split_once("```toml\n").context("no TOML block")?;
     let (file, _) = rest.split_once("```").context("an unclosed block")?;
     Ok(file)
 }
