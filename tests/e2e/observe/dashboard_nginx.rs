@@ -39,7 +39,7 @@ pub fn cases() -> Vec<TestCase> {
             stays_current_in_many_hidden_tabs,
         ),
         TestCase::new(
-            "observe::dashboard_drains_in_a_pair_once_the_risk_is_accepted",
+            "observe::dashboard_drains_one_director_of_a_pair",
             drains_in_a_pair,
         ),
         TestCase::new(

@@ -85,7 +85,7 @@ fn ensure_replica_is_a_standby(primary: &Container) -> Result<()> {
         primary.bash("curl -s --unix-socket /run/hamesh/hamesh.sock http://localhost/metrics")?;
     ensure_contains(&metrics, &["hamesh_vip_standbys{vip=\"main\"} 1"])?;
     let report = primary.try_bash("hamesh doctor")?.stdout;
-    ensure_contains(&report, &["full MTU reach the other directors"])?;
+    ensure_contains(&report, &["no default route on db1, db2", "failed: 0"])?;
 
     let phrases = ["not a candidate", "does not have the role"];
     ensure_exit(primary, "hamesh vip move main --to db2", 1, &phrases)?;
