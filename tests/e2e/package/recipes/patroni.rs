@@ -88,8 +88,8 @@ fn ensure_replica_is_a_standby(primary: &Container) -> Result<()> {
     ensure_contains(&report, &["no default route on db1, db2", "failed: 0"])?;
 
     let phrases = ["not a candidate", "does not have the role"];
-    ensure_exit(primary, "hamesh vip move main --to db2", 1, &phrases)?;
-    ensure_exit(primary, "hamesh node drain db1", 1, &["Switch that role"])
+    ensure_exit(primary, "hamesh vip move main --to db2", 7, &phrases)?;
+    ensure_exit(primary, "hamesh node drain db1", 7, &["Switch that role"])
 }
 
 /// Waits until the VIP leads to `primary`, which accepts writes, and the cluster is healthy.
