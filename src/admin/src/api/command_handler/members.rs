@@ -5,6 +5,7 @@ use super::{AdminError, CommandHandler};
 use crate::status::maintenance::{Risk, check_drain, check_peer_has_stopped, check_removal};
 use crate::status::quorum_wait::ensure_quorum;
 use crate::status::report::Status;
+use hamesh_config::{Config, VipMode};
 use hamesh_mesh::join::secret::name_digest;
 use hamesh_model::text::summarize_names;
 use hamesh_node::cluster::proposer::ProposalError;
@@ -103,10 +104,7 @@ impl CommandHandler {
             return Ok(summary);
         }
 
-        // An anycast VIP does not move, because the other directors keep announcing it.
-        let groups = before.groups.keys();
-        let groups = groups.filter(|group| split_anycast_group(group).is_none());
-        let groups = groups.cloned().collect();
+        let groups = list_movable_groups(&self.config.borrow(), &before);
         self.follow_returns(MoveCommand::Undrain(name), &before, &groups, summary)
             .await
     }
@@ -208,6 +206,19 @@ impl CommandHandler {
             .await?;
         Ok(format!("connected to {name} at {address}"))
     }
+}
+
+/// Lists all groups except the anycast ones. `state` lacks a group while it has no candidate.
+fn list_movable_groups(config: &Config, state: &State) -> BTreeSet<GroupName> {
+    let mut groups: BTreeSet<_> = state.groups.keys().cloned().collect();
+    groups.retain(|group| split_anycast_group(group).is_none());
+
+    for (name, instance) in &config.instances {
+        if instance.mode != VipMode::Anycast {
+            groups.insert(instance.group_name(name).to_owned());
+        }
+    }
+    groups
 }
 
 /// Reports the drain of the node `name`, and the VIPs that it has left without a standby.
