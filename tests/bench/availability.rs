@@ -108,7 +108,8 @@ fn play_all(situations: &[&Situation], jobs: u8) -> Vec<Option<Comparison>> {
             let Some(situation) = situations.get(index) else {
                 break;
             };
-            if !situation.is_cpu_bound {
+            // An emulated guest needs a core of its own.
+            if !situation.is_cpu_bound && !situation.config.holder_is_guest {
                 results[index].get_or_init(|| play(situation));
             }
         }

@@ -219,6 +219,11 @@ impl Site {
         let from = Instant::now();
         (situation.play)(self)
             .with_context(|| format!("playing the situation on {}", self.program))?;
+        if self.guest.is_some() {
+            // The idle connections end in the guest, so they are tested once it has the VIP again.
+            self.wait(STABLE_TIME)?;
+            self.topology.wait_owner(self.host(LB1).name())?;
+        }
         let is_served = self.wait_for_recovery()?;
         let to = Instant::now();
 
