@@ -21,6 +21,10 @@ pub struct ConnectionTiming {
     /// A connection is lost after this long without a packet. An idle connection can already be
     /// silent for `keepalive`, so it only survives a stall of the peer that is shorter than
     /// `idle_timeout - keepalive`.
+    ///
+    /// QUIC waits for at least three probe timeouts (RFC 9000 section 10.1), each of which includes
+    /// the peer's delay of acknowledgements. The dialing side of a lease connection permits a delay
+    /// of 3 s, and therefore waits for about 9 s.
     pub idle_timeout: Duration,
     /// One side sends a keep-alive after this long without a packet. If the keep-alive is
     /// lost, QUIC retransmits it without waiting for another interval.

@@ -87,10 +87,28 @@ impl ServerConfig for LateAckServer {
 }
 
 /// Returns a server's `parameters` with [`ACK_DELAY`] as both limits. Their fields are private, so
-/// this appends to their encoding. quinn keeps the last `min_ack_delay` that it reads.
+/// this edits their encoding.
 fn announce_delay(parameters: &TransportParameters) -> Option<TransportParameters> {
-    let mut bytes = Vec::new();
-    parameters.write(&mut bytes);
+    let mut original = Vec::new();
+    parameters.write(&mut original);
+
+    let edited = replace_limits(&original)?;
+    TransportParameters::read(Side::Client, &mut edited.as_slice()).ok()
+}
+
+/// Returns the encoded parameters in `original`, with [`ACK_DELAY`] as both limits. No parameter
+/// may occur twice (RFC 9000 section 7.4).
+fn replace_limits(mut original: &[u8]) -> Option<Vec<u8>> {
+    let mut edited = Vec::new();
+    while !original.is_empty() {
+        let id = VarInt::decode(&mut original).ok()?;
+        let length = VarInt::decode(&mut original).ok()?;
+        let value = original.split_off(..usize::try_from(length.into_inner()).ok()?)?;
+
+        if id != MAX_ACK_DELAY_ID && id != MIN_ACK_DELAY_ID {
+            append_parameter(&mut edited, id, value)?;
+        }
+    }
 
     let limits = [
         (MAX_ACK_DELAY_ID, ACK_DELAY.as_millis()),
@@ -99,11 +117,34 @@ fn announce_delay(parameters: &TransportParameters) -> Option<TransportParameter
     for (id, limit) in limits {
         let mut value = Vec::new();
         VarInt::try_from(limit).ok()?.encode(&mut value);
-
-        id.encode(&mut bytes);
-        VarInt::try_from(value.len()).ok()?.encode(&mut bytes);
-        bytes.extend(value);
+        append_parameter(&mut edited, id, &value)?;
     }
+    Some(edited)
+}
 
-    TransportParameters::read(Side::Client, &mut bytes.as_slice()).ok()
+/// Encodes one transport parameter (RFC 9000 section 18).
+fn append_parameter(bytes: &mut Vec<u8>, id: VarInt, value: &[u8]) -> Option<()> {
+    id.encode(bytes);
+    VarInt::try_from(value.len()).ok()?.encode(bytes);
+    bytes.extend(value);
+    Some(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn limits_are_replaced_and_other_parameters_stay() {
+        let max_idle_timeout = [0x01, 2, 0x43, 0xe8];
+        let max_ack_delay = [0x0b, 1, 30];
+        let min_ack_delay = [0xc0, 0, 0, 0, 0xff, 0x04, 0xde, 0x1b, 2, 0x43, 0xe8];
+        let original = [&max_ack_delay[..], &max_idle_timeout, &min_ack_delay].concat();
+
+        let edited = replace_limits(&original).unwrap();
+
+        let limits = replace_limits(&[]).unwrap();
+        assert_eq!(edited, [&max_idle_timeout[..], &limits].concat());
+        TransportParameters::read(Side::Client, &mut edited.as_slice()).unwrap();
+    }
 }
