@@ -258,13 +258,8 @@ impl Cluster {
     /// As [`Cluster::form`].
     pub fn init(&mut self, on_command: &mut impl FnMut(&str)) -> Result<()> {
         on_command("lb1: hamesh init");
-        // keepalived may serve the VIPs, and probing hundreds of them would take minutes. The
-        // previous release does not probe, and lacks the option.
-        let mut arguments = vec!["init"];
-        if self.command(0, &["init", "--help"])?.contains("--force") {
-            arguments.push("--force");
-        }
-        self.command(0, &arguments)?;
+        // keepalived may serve the VIPs, and probing hundreds of them would take minutes.
+        self.command(0, &["init", "--force"])?;
         self.start(0, &[])?;
         self.wait(0, "a single-node cluster", |status| status.cluster.quorum)?;
         Ok(())

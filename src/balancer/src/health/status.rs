@@ -42,8 +42,6 @@ pub struct ServiceStatus {
     #[schema(value_type = Vec<String>)]
     pub removed: Vec<SocketAddr>,
     /// The directors whose real servers enter service only once they are connected.
-    // `hamesh upgrade` reads the status of an older daemon.
-    #[serde(default)]
     pub awaited_directors: BTreeSet<String>,
     /// Counts all real servers, however many `servers` lists.
     pub server_counts: ServerCounts,
@@ -133,8 +131,6 @@ pub struct ServerCounts {
     /// There is no check or no result.
     pub unknown: usize,
     /// An operator has drained or disabled the server, whatever its checks find.
-    // `hamesh upgrade` must read the status of a daemon of format level 1 in order to refuse it.
-    #[serde(default)]
     pub drained: usize,
 }
 

@@ -44,10 +44,8 @@ pub struct NodeCheck {
     /// The longest time in which a tracker detects a failure.
     pub detection_time: Duration,
     /// Describes each finding that only warns.
-    #[serde(rename = "incompatible_routers")]
     pub warnings: BTreeSet<String>,
     /// Describes each finding that needs `--force`, and does not depend on the host.
-    #[serde(rename = "service_risks")]
     pub file_risks: BTreeSet<String>,
 }
 
