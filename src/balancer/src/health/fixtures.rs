@@ -28,7 +28,7 @@ pub(super) fn check(method: CheckMethod) -> Check {
     }
 }
 
-/// A service with real servers from 10.0.5.1 upwards, without checks.
+/// A service of a `keepalived.conf` with real servers from 10.0.5.1 upwards, without checks.
 pub(super) fn service(servers: u8) -> ServiceConfig {
     let server = |n| RealServerConfig {
         address: ([10, 0, 5, n], 80).into(),
@@ -36,6 +36,7 @@ pub(super) fn service(servers: u8) -> ServiceConfig {
     };
     ServiceConfig {
         vip: Some("web".to_owned()),
+        is_from_keepalived: true,
         listen: vec![ServiceKey::Address(
             Protocol::Tcp,
             SocketAddr::from(([203, 0, 113, 10], 80)).into(),

@@ -317,7 +317,7 @@ impl Pool {
     ) -> bool {
         let is_stopped = input.admin_override.is_some_and(stops_connections);
         let follows_command = is_stopped || (input.is_untested && history.is_delayed);
-        if service.is_from_keepalived() && !follows_command {
+        if service.is_from_keepalived && !follows_command {
             return true;
         }
 
@@ -370,7 +370,7 @@ impl Pool {
             let entry = ipvs::RealServer::new(forwarding, sorry_server_weight(service));
             self.servers.insert(address.into(), entry);
         } else if service.sorry_server_inhibit {
-            if !service.is_from_keepalived() {
+            if !service.is_from_keepalived {
                 if service.lacks_fallback() {
                     return;
                 }

@@ -31,7 +31,7 @@ impl UntestedServers {
     /// Requests a retest of each server that `new` has in its pool, and `old` had not.
     pub(super) fn record_added(&mut self, old: &ServiceConfig, new: ServiceEntry<'_>) {
         // keepalived uses an added server at once, unless it has `alpha`.
-        if new.config.is_from_keepalived() {
+        if new.config.is_from_keepalived {
             return;
         }
 

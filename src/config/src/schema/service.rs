@@ -24,6 +24,8 @@ pub struct ServiceConfig {
     /// Whether the director synchronises its connections. IPVS then refuses a server of another
     /// address family than its service.
     pub is_synchronised: bool,
+    /// Whether a `keepalived.conf` defines the service, which then behaves as under keepalived.
+    pub is_from_keepalived: bool,
     /// One or more address and port pairs or firewall marks.
     pub listen: Vec<ServiceKey>,
     /// The transport protocol.
@@ -91,11 +93,6 @@ pub struct ServiceConfig {
 }
 
 impl ServiceConfig {
-    /// Whether a `keepalived.conf` defines the service, which then behaves as under keepalived.
-    pub fn is_from_keepalived(&self) -> bool {
-        self.server_defaults.is_none()
-    }
-
     /// Whether the scheduler refuses the clients of a server with weight 0, whatever its flags.
     pub fn lacks_fallback(&self) -> bool {
         self.scheduler == "dh"

@@ -257,6 +257,7 @@ fn converted_file_loads_to_the_same_configuration() {
         // Only a service in TOML accepts further servers at run time.
         for service in new.services.values_mut() {
             service.server_defaults = None;
+            service.is_from_keepalived = true;
         }
         for instance in new.instances.values_mut() {
             instance.is_from_keepalived = true;

@@ -216,7 +216,7 @@ impl CommandHandler {
     ) -> Result<String, AdminError> {
         let config = self.config.borrow().clone();
         let service = find_service(&config, name)?;
-        if service.is_from_keepalived() {
+        if service.is_from_keepalived {
             return Err(AdminError::FixedPool);
         }
 
@@ -269,7 +269,7 @@ impl CommandHandler {
         let config = self.config.borrow().clone();
         let service = find_service(&config, name)?;
         let key = self.approval_key()?;
-        if service.is_from_keepalived() {
+        if service.is_from_keepalived {
             return Err(AdminError::FixedPool);
         }
         if let Some(named) = service.named_servers.first() {

@@ -32,9 +32,12 @@ impl HealthMonitor {
         server: ServerEntry<'_>,
     ) -> Option<&str> {
         // A service of a keepalived.conf follows only its checks, as under keepalived.
-        let is_from_toml = service.config.server_defaults.is_some();
+        if service.config.is_from_keepalived {
+            return None;
+        }
+
         let name = self.absent_directors.get(&server.config.address.ip())?;
-        is_from_toml.then_some(name)
+        Some(name)
     }
 
     /// The name of the director that must connect before `server` enters service.

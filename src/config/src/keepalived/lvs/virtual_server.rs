@@ -108,6 +108,7 @@ pub(super) fn parse(
         named_servers: Vec::new(),
         sorry_server,
         config: ServiceConfig {
+            is_from_keepalived: true,
             protocol,
             scheduler: options.scheduler.unwrap_or(DEFAULT_SCHEDULER),
             one_packet: options.ops.is_some(),

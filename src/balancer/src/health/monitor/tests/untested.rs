@@ -15,7 +15,7 @@ pub(super) fn address(server: u8) -> SocketAddr {
 /// As [`services`], but from a `cluster.toml`.
 pub(super) fn toml_services(servers: u8) -> BTreeMap<String, ServiceConfig> {
     let mut services = services(servers, 0);
-    services.get_mut("web").unwrap().server_defaults = Some(RealServerConfig::default());
+    services.get_mut("web").unwrap().is_from_keepalived = false;
     services
 }
 

@@ -11,7 +11,7 @@ fn evaluate(
 ) -> (String, bool) {
     let mut service = inhibiting_service();
     service.scheduler = scheduler;
-    service.server_defaults = is_toml.then(|| service.servers[0].clone());
+    service.is_from_keepalived = !is_toml;
 
     let mut fixture = Fixture::new(service);
     fixture.admin_override = admin_override;
