@@ -1,5 +1,6 @@
 //! The files of the BGP recipe, and the routing daemons that load them.
 
+use crate::cluster::edit;
 use crate::frr;
 use crate::host::{Host, Process, find_program};
 use anyhow::{Context, Result};
@@ -20,6 +21,10 @@ pub const ANYCAST_VIPS: [IpAddr; 2] = [
 ];
 
 const TRACK_SCRIPTS: [&str; 2] = ["bgp-established", "bgp-upstream"];
+/// The subnets and the AS number of rack N.
+const RACK_PATTERNS: [&str; 3] = ["10.0.N.", "2001:db8:N:", "6510N"];
+/// The subnets between rack N and the spine.
+const UPLINK_PATTERNS: [&str; 2] = ["10.255.N.", "2001:db8:ff:N:"];
 /// The routing daemons and the tracking script share their CPUs with all other tests, and would
 /// time out behind them.
 const ROUTING_NICENESS: i32 = -15;
@@ -67,9 +72,8 @@ impl Recipe {
             r#"/usr/bin/nice", "-n", "{ROUTING_NICENESS}", "{}"#,
             dir.display()
         );
-        Ok(self
-            .read("cluster.toml")?
-            .replace("/usr/local/sbin", &prefix))
+        let text = self.read("cluster.toml")?;
+        Ok(edit(&text, "/usr/local/sbin", &prefix))
     }
 
     /// Fails unless the director has a BGP session and an upstream route for both families.
@@ -93,18 +97,19 @@ impl Recipe {
 
     /// `subnet` replaces the 255 in the addresses of the links to the racks.
     pub(super) fn start_spine(&self, host: &Host, subnet: u8) -> Result<Vec<Process>> {
-        let configuration = self
-            .read("spine.conf")?
-            .replace("router-id 198.51.100.1", "router-id 10.255.1.1")
-            .replace("10.255.", &format!("10.{subnet}."))
-            .replace("db8:ff:", &format!("db8:{subnet:x}:"));
+        let text = self.read("spine.conf")?;
+        let text = edit(&text, "router-id 198.51.100.1", "router-id 10.255.1.1");
+        let text = edit(&text, "10.255.", &format!("10.{subnet}."));
+        let configuration = edit(&text, "db8:ff:", &format!("db8:{subnet:x}:"));
 
         self.apply_sysctls(host, "60-router.conf")?;
         prioritise(|| frr::start_bgp(host, &configuration))
     }
 
     pub(super) fn start_rack_router(&self, host: &Host, rack: u8) -> Result<Vec<Process>> {
-        prioritise(|| frr::start_bgp(host, &self.read_for_rack("rack-router.conf", rack)?))
+        let text = self.read_for_rack("rack-router.conf", rack)?;
+        let configuration = renumber(text, &UPLINK_PATTERNS, rack);
+        prioritise(|| frr::start_bgp(host, &configuration))
     }
 
     pub(super) fn start_director(
@@ -129,20 +134,17 @@ impl Recipe {
 
     /// Replaces the subnets and the AS number of rack 1.
     fn read_for_rack(&self, file: &str, rack: u8) -> Result<String> {
-        let patterns = [
-            "10.0.N.",
-            "10.255.N.",
-            "2001:db8:N:",
-            "2001:db8:ff:N:",
-            "6510N",
-        ];
-        Ok(patterns.iter().fold(self.read(file)?, |text, pattern| {
-            text.replace(
-                &pattern.replace('N', "1"),
-                &pattern.replace('N', &rack.to_string()),
-            )
-        }))
+        Ok(renumber(self.read(file)?, &RACK_PATTERNS, rack))
     }
+}
+
+/// Replaces each of `patterns` for rack 1 with that for `rack`. `N` stands for the number.
+fn renumber(mut text: String, patterns: &[&str], rack: u8) -> String {
+    for pattern in patterns {
+        let [old, new] = [1, rack].map(|number| pattern.replace('N', &number.to_string()));
+        text = edit(&text, &old, &new);
+    }
+    text
 }
 
 fn start_bird(host: &Host, configuration: &str) -> Result<Process> {
