@@ -121,10 +121,11 @@ const CORE: [&str; 5] = [
     "src/director/src",
 ];
 /// The source directories of the other product crates.
-const SHELL: [&str; 11] = [
+const SHELL: [&str; 12] = [
     "raft/src",
     "gossip/src",
     "fencing/gate/src",
+    "src/trust/src",
     "src/config/src",
     "src/kernel/src",
     "src/mesh/src",

@@ -25,7 +25,6 @@ mod load;
 mod local_servers;
 mod privileged;
 mod privileged_item;
-pub mod program;
 mod public_settings;
 mod raw;
 mod redact;
@@ -36,7 +35,6 @@ mod snapshot;
 mod source;
 mod syntax;
 mod toml;
-pub mod trusted_path;
 mod validate;
 
 pub use check::{CheckReport, check};
@@ -52,7 +50,6 @@ pub use load::{
 pub use local_servers::{BlockedServer, find_blocked_servers};
 pub use privileged::privileged_items;
 pub use privileged_item::PrivilegedItem;
-pub use program::ProgramError;
 pub use public_settings::read_public_settings;
 pub use redact::{redact_cluster_file, redact_lines};
 pub use schema::*;

@@ -10,13 +10,13 @@
 use super::diagnostic::ConfigErrors;
 use super::interfaces::InterfaceAddress;
 use super::load::{ClusterSource, Loader, locate_cluster_file};
-use super::program::ProgramError;
 use super::schema::Config;
 use super::sections::leases_differ;
 use super::source::{Disk, FileKind, FileSource, SourceFile};
 use hamesh_model::serial_error::SerialError;
 use hamesh_state::codec::{decode_unversioned, encode_unversioned};
 use hamesh_state::mutex::lock;
+use hamesh_trust::program::ProgramError;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;

@@ -4,9 +4,9 @@
 //! for the real host, and [`MemoryFiles`] without any I/O.
 
 use super::interfaces::{self, InterfaceAddress};
-use super::program::{Program, ProgramError};
-use super::trusted_path::{is_on_read_only_mount, open, resolve, resolve_unwritable};
 use hamesh_model::text;
+use hamesh_trust::program::{Program, ProgramError};
+use hamesh_trust::trusted_path::{is_on_read_only_mount, open, resolve, resolve_unwritable};
 use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};

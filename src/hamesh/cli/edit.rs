@@ -12,12 +12,12 @@ use super::revisions::{
     start_trial, wait_for_trial,
 };
 use hamesh_admin::rollout::Change;
-use hamesh_config::trusted_path;
 use hamesh_kernel::files::{PRIVATE_MODE, write_atomically};
 use hamesh_model::digest::sha256;
 use hamesh_model::text::quote_path;
 use hamesh_node::host::allow_list::AllowList;
 use hamesh_state::command::ConfigDigest;
+use hamesh_trust::trusted_path;
 use jiff::Timestamp;
 use std::fs::{self, DirBuilder};
 use std::io::{self, IsTerminal};

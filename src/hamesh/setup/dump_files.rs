@@ -4,8 +4,9 @@
 
 use super::files::{self, NODE_FILE};
 use anyhow::{Context, Result};
-use hamesh_config::{Disk, DumpOptions, parse_umask, trusted_path};
+use hamesh_config::{Disk, DumpOptions, parse_umask};
 use hamesh_node::host::keepalived::Keepalived;
+use hamesh_trust::trusted_path;
 use rustix::fs::{AtFlags, Mode, OFlags, fchmod, openat, renameat, unlinkat};
 use std::ffi::OsStr;
 use std::fs::{self, File};

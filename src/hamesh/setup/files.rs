@@ -9,10 +9,10 @@ use anyhow::{Context, Result, bail, ensure};
 use hamesh_config::sections::has_lease_section;
 use hamesh_config::{
     AUTO_INTERFACE, Config, InstanceConfig, LeaseProfile, Loader, TrackTarget, longest_vrrp_gap,
-    trusted_path,
 };
 use hamesh_kernel::files::{PRIVATE_MODE, PUBLIC_MODE, read_limited, write_atomically};
 use hamesh_mesh::join::JoinToken;
+use hamesh_trust::trusted_path;
 use ipnet::IpNet;
 use std::fs;
 use std::net::IpAddr;

@@ -19,9 +19,9 @@ pub use table::{FoundProcess, find_processes, find_stopped, list_pids, network_n
 use crate::inherit;
 use derive_more::Display;
 use futures_util::future::join_all;
-use hamesh_config::program::Program;
-use hamesh_config::{ProgramError, ScriptCommand};
 use hamesh_model::private_text::PrivateText;
+use hamesh_model::script::ScriptCommand;
+use hamesh_trust::program::{Program, ProgramError};
 use output::{OutputTail, SUMMARY_BYTES, to_line};
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process_group, waitid};
 use serde::{Deserialize, Serialize};
@@ -477,9 +477,9 @@ fn open_input(text: &str) -> io::Result<Stdio> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use hamesh_config::ScriptRules;
-    use hamesh_config::program::find_user;
+    use hamesh_model::script::ScriptRules;
     use hamesh_testing::{TIMEOUT, wait_until};
+    use hamesh_trust::program::find_user;
     use nix::unistd::{Group, Uid, User};
     use std::assert_matches;
     use std::os::unix::fs::PermissionsExt;

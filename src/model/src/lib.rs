@@ -11,6 +11,7 @@ pub mod private_text;
 pub mod resource;
 pub mod resource_status;
 pub mod route;
+pub mod script;
 pub mod serial_error;
 pub mod text;
 pub mod track;

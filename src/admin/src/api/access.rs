@@ -181,7 +181,7 @@ mod tests {
 
     #[test]
     fn only_root_commands_over_the_socket() {
-        let (daemon, _) = hamesh_config::trusted_path::daemon_ids();
+        let (daemon, _) = hamesh_trust::trusted_path::daemon_ids();
         for (user, expected) in [(Uid::from_raw(0), 200), (daemon, 403)] {
             assert_eq!(authorize(Peer::Unix(user), "", ""), expected);
             assert_eq!(

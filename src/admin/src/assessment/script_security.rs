@@ -4,9 +4,10 @@
 //! Only a migration refuses it, because at a start that would take the VIPs of all hosts down.
 
 use hamesh_config::finding::{Code, Finding};
-use hamesh_config::program::{find_program, find_user};
-use hamesh_config::{Config, ScriptCommand, trusted_path};
+use hamesh_config::{Config, ScriptCommand};
 use hamesh_model::text::quote_path;
+use hamesh_trust::program::{find_program, find_user};
+use hamesh_trust::trusted_path;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
@@ -103,7 +104,8 @@ fn find_interpreted_script(program: &Path, arguments: &[String]) -> Option<PathB
 #[cfg(test)]
 mod tests {
     use super::*;
-    use hamesh_config::{Loader, program::Program};
+    use hamesh_config::Loader;
+    use hamesh_trust::program::Program;
     use std::fs::{self, Permissions};
     use std::os::unix::fs::{PermissionsExt, chown};
     use std::process::Command;

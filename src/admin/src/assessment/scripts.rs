@@ -2,9 +2,10 @@
 
 use super::script_security::restrict_to_root;
 use hamesh_config::finding::{Code, Finding, introduced};
-use hamesh_config::program::{Program, find_program, hide_arguments};
-use hamesh_config::{Config, ProgramError, ScriptOrigin, TrackTarget};
+use hamesh_config::{Config, ScriptOrigin, TrackTarget};
 use hamesh_model::text::{list_first, quote_path};
+use hamesh_trust::program::ProgramError;
+use hamesh_trust::program::{Program, find_program, hide_arguments};
 use nix::unistd::Uid;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;

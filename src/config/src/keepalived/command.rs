@@ -6,8 +6,8 @@
 use super::lexer::{Statement, Word, decode_escape, with_keyword};
 use crate::diagnostic::{Diagnostic, ParseContext, Span};
 use crate::finding::Code;
-use crate::program::ProgramError;
 use crate::schema::{ScriptCommand, ScriptRules};
+use hamesh_trust::program::ProgramError;
 use std::cell::RefCell;
 use std::path::{Path, PathBuf};
 
@@ -244,7 +244,7 @@ fn with_supplementary_groups(spec: &str) -> String {
     format!("{user}::{}", group.trim_start_matches(':'))
 }
 
-/// Converts `USER [[:]GROUP]` to the syntax of [`crate::program::find_user`].
+/// Converts `USER [[:]GROUP]` to the syntax of [`hamesh_trust::program::find_user`].
 pub(super) fn user_spec(words: &[Word]) -> Option<String> {
     match words {
         [] => None,

@@ -12,6 +12,8 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+pub use hamesh_model::ipvs::IpvsTimeouts;
+
 /// A virtual service (`[service.NAME]`, keepalived's `virtual_server`).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ServiceConfig {
@@ -421,15 +423,4 @@ pub struct IpvsSyncConfig {
     pub port: Option<u16>,
     /// The multicast TTL. Defaults to 1.
     pub ttl: Option<u8>,
-}
-
-/// Idle timeouts in whole seconds. Zero keeps the kernel's current value.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct IpvsTimeouts {
-    /// For established TCP connections.
-    pub tcp: Duration,
-    /// For TCP connections after a FIN.
-    pub tcp_fin: Duration,
-    /// For UDP flows.
-    pub udp: Duration,
 }

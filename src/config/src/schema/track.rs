@@ -2,8 +2,8 @@
 
 use super::check::{Check, CheckMethod};
 use super::notify::ScriptCommand;
-use crate::program::hide_arguments;
 use derive_more::Display;
+use hamesh_trust::program::hide_arguments;
 use std::fmt;
 use std::net::SocketAddr;
 use std::path::PathBuf;

@@ -6,7 +6,7 @@ use super::genetlink::{GenlSocket, Rejection, Request};
 use super::sync_daemon::{SyncDaemon, SyncRole};
 use crate::error::KernelError;
 use crate::sysctl;
-use hamesh_config::IpvsTimeouts;
+use hamesh_model::ipvs::IpvsTimeouts;
 use hamesh_model::ipvs::{
     Change, Endpoint, Forwarding, MAGLEV, MaglevEntry, MaglevLayout, RealServer, Scope,
     ServerStats, Service, ServiceKey, ServiceStats, Settings, Table,

@@ -4,7 +4,7 @@
 use super::attribute::{Attributes, Writer};
 use super::genetlink::Request;
 use super::sync_daemon::{SyncDaemon, SyncRole};
-use hamesh_config::IpvsTimeouts;
+use hamesh_model::ipvs::IpvsTimeouts;
 use hamesh_model::ipvs::{
     Change, Checksum, Connections, Endpoint, Forwarding, Granularity, Persistence, Protocol,
     RealServer, SchedulerFlags, ServiceKey, Settings, Traffic, Tunnel,

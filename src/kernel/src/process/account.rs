@@ -4,7 +4,7 @@
 )]
 //! Selects the user and the groups of a child process.
 
-use hamesh_config::program::Account;
+use hamesh_trust::program::Account;
 use nix::unistd::{Gid, Uid, setgid, setgroups, setuid};
 use tokio::process::Command;
 

@@ -3,6 +3,8 @@
 
 mod diff;
 mod table;
+mod timeouts;
 
 pub use diff::{Change, diff};
 pub use table::*;
+pub use timeouts::IpvsTimeouts;

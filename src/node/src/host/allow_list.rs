@@ -5,10 +5,9 @@
 //! beside its `hamesh.toml`. The daemon can write neither file. The supervisor replaces
 //! `cluster.toml` only with a text whose items are all allowed. All functions block.
 
-use hamesh_config::{
-    ConfigErrors, Disk, FileSource, PrivilegedItem, privileged_items, trusted_path,
-};
+use hamesh_config::{ConfigErrors, Disk, FileSource, PrivilegedItem, privileged_items};
 use hamesh_kernel::files::{PRIVATE_MODE, write_atomically};
+use hamesh_trust::trusted_path;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};

@@ -1,9 +1,10 @@
 //! The files that the supervisor creates or replaces for the daemon. All functions block.
 
-use hamesh_config::{Config, FileInit, trusted_path};
+use hamesh_config::{Config, FileInit};
 use hamesh_kernel::files::{PRIVATE_MODE, write_atomically};
 use hamesh_model::digest::digest_of;
 use hamesh_state::command::Role;
+use hamesh_trust::trusted_path;
 use nix::unistd::Group;
 use rustix::fs::{Access, AtFlags, CWD, OFlags, accessat};
 use std::fs::{self, File, Permissions};

@@ -9,7 +9,7 @@ use super::{files, resource_requests, systemd, upgrade};
 use futures_util::future::join_all;
 use hamesh_admin::assessment::{Outcome, PREFLIGHT_TIMEOUT};
 use hamesh_balancer::ServiceChange;
-use hamesh_config::{Config, ConfigSnapshot, trusted_path};
+use hamesh_config::{Config, ConfigSnapshot};
 use hamesh_kernel::process::{Completion, Job, Output};
 use hamesh_kernel::realtime::{self, LEASE_THREAD_PRIORITY};
 use hamesh_kernel::thread::lock;
@@ -22,6 +22,7 @@ use hamesh_node::host::privsep::{
 };
 use hamesh_node::host::resources::find_start_error;
 use hamesh_state::command::Role;
+use hamesh_trust::trusted_path;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;

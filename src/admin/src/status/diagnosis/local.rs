@@ -5,7 +5,6 @@ use crate::status::conclusions::{find_unidentified_directors, is_omitted_by_peer
 use crate::status::connection;
 use crate::status::report::{Guarantee, QuorumObstacle};
 use crate::status::snapshot::{PACKET_WARNING_DURATION, Snapshot};
-use hamesh_config::program::hide_arguments;
 use hamesh_config::{Config, VipMode};
 use hamesh_director::{DirectorProblem, InstanceStatus, InterfaceStatus};
 use hamesh_fencing::clock::LeaseInstant;
@@ -29,6 +28,7 @@ use hamesh_state::command::WallTime;
 use hamesh_state::command::{NodeId, Role};
 use hamesh_state::disk::DiskHealth;
 use hamesh_state::pool::ServerList;
+use hamesh_trust::program::hide_arguments;
 use hamesh_vrrp::neighbour::format_mac;
 use hamesh_vrrp::router::StateKind;
 use std::collections::{BTreeMap, BTreeSet};

@@ -2,11 +2,11 @@
 
 use super::error::{CheckError, is_exhaustion};
 use crate::HostAccess;
-use hamesh_config::program::hide_arguments;
 use hamesh_config::{ArgumentMatch, ScriptCommand, TrackProcess};
 use hamesh_gossip::observation::WeightAdjustment;
 use hamesh_kernel::process::{FoundProcess, Job, Outcome, Output};
 use hamesh_kernel::thread;
+use hamesh_trust::program::hide_arguments;
 use std::collections::BTreeMap;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};

@@ -5,10 +5,10 @@
 //! in its exit code.
 
 use crate::host::privsep;
-use hamesh_config::program::hide_arguments;
 use hamesh_config::{PowerFencingConfig, TrackScript};
 use hamesh_fencing::power::Power;
 use hamesh_kernel::process::{Completion, Job, Outcome, Output};
+use hamesh_trust::program::hide_arguments;
 
 /// The exit code of `action=status` for a machine that is off.
 const OFF_EXIT_CODE: i32 = 2;

@@ -1,8 +1,9 @@
 //! Notification FIFOs. The kernel buffers about 64 KiB for a slow or absent reader, and further
 //! lines are dropped.
 
-use hamesh_config::program::find_user;
-use hamesh_config::{Config, FifoConfig, FifoTopic, trusted_path};
+use hamesh_config::{Config, FifoConfig, FifoTopic};
+use hamesh_trust::program::find_user;
+use hamesh_trust::trusted_path;
 use rustix::fs::{Mode, OFlags, mkfifoat};
 use rustix::io::Errno;
 use std::fs::File;

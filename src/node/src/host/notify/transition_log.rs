@@ -4,9 +4,10 @@
 //! the lines from a FIFO beside the admin socket, which does not exist on other hosts.
 
 use super::fifo::open_pipe;
-use hamesh_config::{AdminConfig, Config, FifoConfig, trusted_path};
+use hamesh_config::{AdminConfig, Config, FifoConfig};
 use hamesh_model::event::{Event, EventKind, Subject};
 use hamesh_model::text::escape_controls;
+use hamesh_trust::trusted_path;
 use rustix::fs::OFlags;
 use std::fs::File;
 use std::io::{self, Write};

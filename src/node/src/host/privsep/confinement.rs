@@ -1,8 +1,8 @@
 //! Turns a process that was started as root into the unprivileged daemon, and lets root work in the
 //! daemon's directories without its own rights.
 
-use hamesh_config::trusted_path::{self, FALLBACK_ID, daemon_ids};
 use hamesh_state::command::Role;
+use hamesh_trust::trusted_path::{self, FALLBACK_ID, daemon_ids};
 use nix::unistd::{Gid, Uid, setgroups, setresgid, setresuid};
 use rustix::fs::{
     Access, AtFlags, CWD, Dir, FileType, Mode, OFlags, accessat, chownat, fstat, openat,

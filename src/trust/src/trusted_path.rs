@@ -334,7 +334,8 @@ fn check_link_owner(link: &Path, metadata: &Metadata, target: &Path) -> Result<(
     Ok(())
 }
 
-pub(crate) fn is_on_read_only_mount(path: &Path) -> bool {
+/// Whether `path` exists, and is on a file system that is mounted read-only.
+pub fn is_on_read_only_mount(path: &Path) -> bool {
     statvfs(path).is_ok_and(|mount| mount.f_flag.contains(StatVfsMountFlags::RDONLY))
 }
 
