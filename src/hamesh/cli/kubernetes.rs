@@ -1,7 +1,7 @@
 //! `hamesh static-pod`: prints the manifest that gives a Kubernetes control plane its VIP.
 
-use super::drafts::parse_vip;
 use super::exit::Failure;
+use super::joining::drafts::parse_vip;
 use crate::setup::host::Overrides;
 use anyhow::ensure;
 use hamesh_model::text::escape_controls;

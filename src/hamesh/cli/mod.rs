@@ -6,47 +6,32 @@
 //! The doc comments on commands and arguments are the `--help` texts. The first paragraph of a
 //! command is its line in `hamesh --help`, and should fit into 65 columns.
 
-mod allow;
-mod apply_report;
 mod bug_report;
 mod client;
 mod config;
 mod doctor;
-mod drafts;
-mod edit;
 mod events;
 mod exit;
 mod explain;
 mod generate;
 mod help;
+mod joining;
 mod kubernetes;
 mod log;
 mod majority;
-mod merge;
 mod migrate;
-mod migration_finish;
-mod migration_plan;
-mod migration_rollback;
-mod namesake;
 mod node;
 mod options;
 mod output;
 mod pair;
-mod provision;
 mod recovery;
 mod remove_gate;
-mod removed_node;
-mod revisions;
 mod rotate;
-mod secret_file;
-mod secret_join;
 mod service;
-mod setup;
 mod snmp;
 mod stand_in;
 mod status;
 mod table;
-mod token;
 mod upgrade;
 mod vip;
 
@@ -54,6 +39,7 @@ use clap::{CommandFactory, FromArgMatches, Parser};
 use hamesh_balancer::lvs::IpvsMode;
 use hamesh_node::host::keepalived::STAND_IN_COMMAND;
 use hamesh_process::{daemon, supervisor};
+use joining::{setup, token};
 use std::ffi::OsString;
 use std::process::ExitCode;
 

@@ -5,9 +5,9 @@
 
 use super::client::Client;
 use super::exit::Failure;
+use super::joining::provision::create_token;
 use super::majority;
 use super::options::ConfigOption;
-use super::provision::create_token;
 use super::status::guarantee_line;
 use super::upgrade;
 use crate::setup::power_fencing::{self, Agent};

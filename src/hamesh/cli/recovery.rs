@@ -6,9 +6,9 @@
 
 use super::client::Client;
 use super::exit::{ErrorCode, Failure};
+use super::joining::provision::{print_ready, wait_until_ready};
 use super::log::read_store;
 use super::options::ConfigOption;
-use super::provision::{print_ready, wait_until_ready};
 use super::upgrade::{RestartGoal, wait_for_restart};
 use crate::setup::readiness::Faults;
 use crate::setup::systemd::HAMESH;

@@ -4,14 +4,15 @@
 //! and stores a [`Record`] of how to undo the change. Only then does it stop keepalived and start
 //! hamesh. If hamesh does not become ready, the host returns to keepalived.
 
+mod finish;
+mod plan;
+mod rollback;
+
 use super::client::Client;
 use super::exit::Failure;
-use super::migration_plan::{print_differences, print_plan, print_tie_breaker, print_trial};
-use super::migration_rollback::print_departure;
+use super::joining::provision::{self, LeasePort, TokenOption};
+use super::joining::removed_node;
 use super::pair::{self, Choice};
-use super::provision::{self, LeasePort, TokenOption};
-use super::removed_node;
-use super::{migration_finish, migration_rollback};
 use crate::setup::check_trial::CheckTrial;
 use crate::setup::files::{self, NODE_FILE, NodeFile};
 use crate::setup::host::{Host, Overrides};
@@ -35,6 +36,8 @@ use hamesh_mesh::pki::identity::generate_cluster_id;
 use hamesh_node::host::keepalived::Keepalived;
 use hamesh_state::codec::LEVELS;
 use hamesh_state::command::{Role, TieBreakerChoice};
+use plan::{print_differences, print_plan, print_tie_breaker, print_trial};
+use rollback::print_departure;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::thread;
@@ -86,9 +89,9 @@ impl MigrateArgs {
         }
 
         if self.rollback {
-            migration_rollback::run(self.force)
+            rollback::run(self.force)
         } else if self.finish {
-            migration_finish::run()
+            finish::run()
         } else {
             self.migrate()
         }

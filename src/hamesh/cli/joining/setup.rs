@@ -4,13 +4,13 @@
 //! step is skipped if its result exists, so running a command again completes it. [`FirstStart`]
 //! lets `hamesh run` take the same steps in a container.
 
-use super::client::Client;
 use super::drafts::{ClusterOptions, draft_node_file};
-use super::exit::{ErrorCode, Failure};
-use super::pair::{self, Choice};
 use super::provision::{self, LeasePort, TokenOption, check_membership, find_missing_cluster_file};
 use super::removed_node;
 use super::secret_join::{SecretJoin, SecretOptions};
+use crate::cli::client::Client;
+use crate::cli::exit::{ErrorCode, Failure};
+use crate::cli::pair::{self, Choice};
 use crate::setup::files::{self, NODE_FILE, NodeFile};
 use crate::setup::host::{Host, Overrides};
 use crate::setup::readiness::Faults;

@@ -1,9 +1,9 @@
 //! The steps that `hamesh init`, `join` and `migrate` share.
 
-use super::client::Client;
-use super::exit::{ErrorCode, Failure};
 use super::namesake::outwait_namesake;
-use super::output::{PLAIN, paint};
+use crate::cli::client::Client;
+use crate::cli::exit::{ErrorCode, Failure};
+use crate::cli::output::{PLAIN, paint};
 use crate::setup::migration::Record;
 use crate::setup::readiness::{self, Faults};
 use crate::setup::runtime::block_on;

@@ -3,7 +3,7 @@
 //! That member may have failed a moment ago, and then counts as running until its session has ended.
 //! The wait is limited, because the node would otherwise replace a healthy member at its next reboot.
 
-use super::output::{PLAIN, paint};
+use crate::cli::output::{PLAIN, paint};
 use hamesh_mesh::join::{JoinError, JoinRefusal, JoinToken};
 use std::time::{Duration, Instant};
 use tokio::time::sleep;

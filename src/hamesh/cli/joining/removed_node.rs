@@ -4,9 +4,9 @@
 //! but after a rotation of the CA it no longer trusts any member. A join token does identify the
 //! directors.
 
-use super::client::Client;
-use super::exit::Failure;
 use super::provision::{self, LeasePort};
+use crate::cli::client::Client;
+use crate::cli::exit::Failure;
 use crate::setup::runtime::block_on;
 use crate::setup::systemd::Unit;
 use hamesh_config::Config;

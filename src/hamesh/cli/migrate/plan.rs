@@ -1,7 +1,7 @@
 //! Prints what `hamesh migrate` will do to this host, and what will differ afterwards.
 
-use super::config::{describe_warnings, host_warnings};
-use super::provision;
+use crate::cli::config::{describe_warnings, host_warnings};
+use crate::cli::joining::provision;
 use crate::setup::check_trial::CheckTrial;
 use crate::setup::dump_files::{Dump, DumpFiles};
 use crate::setup::host::Host;
@@ -176,7 +176,7 @@ fn print_order(config: &Config) {
 /// Prints the gaps that the lease tolerates, and a shorter lease if the VRRP timers allow one.
 fn print_lease(config: &Config) {
     let vrrp_gap = longest_vrrp_gap(&config.instances);
-    let gaps = super::config::describe_gaps(config.lease, vrrp_gap);
+    let gaps = crate::cli::config::describe_gaps(config.lease, vrrp_gap);
     println!("- {}", gaps.join("\n  "));
 
     if let Some(shortest) = vrrp_gap.map(LeaseProfile::shortest_ttl)
@@ -241,7 +241,7 @@ fn print_localnode(config: &Config) {
 
     println!(
         "- {}",
-        super::config::describe_localnode(&services).join("\n  ")
+        crate::cli::config::describe_localnode(&services).join("\n  ")
     );
     println!(
         "  While a keepalived host is MASTER, the connections that it forwards to this host hang. \

@@ -1,10 +1,10 @@
 //! `hamesh config merge`: turns the directors' keepalived.conf files into one cluster.toml.
 
 use super::allow::DaemonText;
-use super::client::Client;
-use super::exit::Failure;
-use super::options::ConfigOption;
-use super::upgrade::reload;
+use crate::cli::client::Client;
+use crate::cli::exit::Failure;
+use crate::cli::options::ConfigOption;
+use crate::cli::upgrade::reload;
 use crate::setup::files;
 use anyhow::Context;
 use hamesh_admin::api::command::AdminCommand;

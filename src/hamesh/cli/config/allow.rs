@@ -3,8 +3,8 @@
 //!
 //! Nothing here contacts the daemon, which is not trusted to describe a file.
 
-use super::exit::{ErrorCode, Failure};
-use super::options::ConfigOption;
+use crate::cli::exit::{ErrorCode, Failure};
+use crate::cli::options::ConfigOption;
 use crate::setup::files::CLUSTER_FILE;
 use hamesh_admin::assessment::Programs;
 use hamesh_config::{

@@ -1,6 +1,6 @@
 //! Reads the file of `--secret-file`, and judges whether a cluster may adopt its secret.
 
-use super::exit::Failure;
+use crate::cli::exit::Failure;
 use anyhow::Context;
 use hamesh_config::{Disk, FileSource};
 use hamesh_mesh::join::secret::ClusterSecret;

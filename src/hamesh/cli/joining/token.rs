@@ -1,10 +1,10 @@
 //! `hamesh token`: creates, lists and revokes join tokens.
 
-use super::exit::{ErrorCode, Failure};
-use super::options::{DaemonOptions, QueryOptions};
-use super::output::{PLAIN, WARNING, format_local_time, print};
 use super::secret_file::SecretFile;
-use super::table::styled_table;
+use crate::cli::exit::{ErrorCode, Failure};
+use crate::cli::options::{DaemonOptions, QueryOptions};
+use crate::cli::output::{PLAIN, WARNING, format_local_time, print};
+use crate::cli::table::styled_table;
 use clap::{Args, Subcommand, ValueEnum};
 use hamesh_admin::api::command::AdminCommand;
 use hamesh_admin::api::routes::TokenList;

@@ -4,13 +4,13 @@
 //! the differences and the new commands and files. Only the forecast comes from the daemon.
 
 use super::allow::{NewText, allow_until_failure, explain, revoke};
-use super::client::Client;
-use super::exit::{ErrorCode, Failure};
-use super::output::{WARNING, paint, print};
 use super::revisions::{
     APPLY_TIMEOUT, ApplyOptions, fetch_running, local_allow_list, print_diff, review_plan,
     start_trial, wait_for_trial,
 };
+use crate::cli::client::Client;
+use crate::cli::exit::{ErrorCode, Failure};
+use crate::cli::output::{WARNING, paint, print};
 use hamesh_admin::rollout::Change;
 use hamesh_kernel::files::{PRIVATE_MODE, write_atomically};
 use hamesh_model::digest::sha256;

@@ -5,11 +5,13 @@
 
 use super::allow::{DaemonText, NewText, allow_until_failure, find_allow_list};
 use super::apply_report::ApplyReport;
-use super::client::Client;
-use super::exit::{ErrorCode, Failure};
-use super::options::{DaemonOptions, QueryOptions};
-use super::output::{BAD, GOOD, PLAIN, WARNING, divert_to_stderr, format_local_time, paint, print};
-use super::table::styled_table;
+use crate::cli::client::Client;
+use crate::cli::exit::{ErrorCode, Failure};
+use crate::cli::options::{DaemonOptions, QueryOptions};
+use crate::cli::output::{
+    BAD, GOOD, PLAIN, WARNING, divert_to_stderr, format_local_time, paint, print,
+};
+use crate::cli::table::styled_table;
 use crate::setup::files::CLUSTER_FILE;
 use anstyle::Style;
 use hamesh_admin::api::command::CommandResponse;

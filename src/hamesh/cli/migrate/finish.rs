@@ -1,6 +1,6 @@
 //! `hamesh migrate --finish`: lets the operator uninstall keepalived.
 
-use super::exit::Failure;
+use crate::cli::exit::Failure;
 use crate::setup::files::{self, NODE_FILE};
 use crate::setup::stand_in;
 use crate::setup::systemd::KEEPALIVED;
@@ -8,7 +8,7 @@ use hamesh_node::host::keepalived::Keepalived;
 
 /// Separates hamesh from keepalived's unit, whose stop would take the node out of service.
 pub fn run() -> Result<(), Failure> {
-    let node = super::stand_in::Node::load()?;
+    let node = crate::cli::stand_in::Node::load()?;
     if Keepalived::find()?.pid.is_some() {
         return Err("keepalived still runs on this host. Run `hamesh migrate` first".into());
     }

@@ -1,9 +1,9 @@
 //! `hamesh migrate --rollback`: returns this host to keepalived.
 
-use super::client::Client;
-use super::exit::Failure;
-use super::provision;
-use super::revisions::print_forecast;
+use crate::cli::client::Client;
+use crate::cli::config::revisions::print_forecast;
+use crate::cli::exit::Failure;
+use crate::cli::joining::provision;
 use crate::setup::files::{self, NODE_FILE};
 use crate::setup::migration::{
     self, Departure, PLACEHOLDER_ADDRESS, Record, defer_interruptions, load_keepalived_conf,

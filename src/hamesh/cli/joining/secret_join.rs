@@ -4,15 +4,15 @@
 //! [`hamesh_mesh::join::secret`] makes the decisions. This module writes the files, with the identity
 //! last, so that the command can be repeated after a crash at any point.
 
-use super::client::Client;
 use super::drafts::{ClusterOptions, draft_node_file};
-use super::exit::{ErrorCode, Failure};
-use super::majority;
 use super::namesake::outwait_namesake;
-use super::output::{PLAIN, paint};
-use super::pair::{self, Choice};
 use super::provision::{self, LeasePort, check_membership, find_missing_cluster_file};
 use super::secret_file::SecretFile;
+use crate::cli::client::Client;
+use crate::cli::exit::{ErrorCode, Failure};
+use crate::cli::majority;
+use crate::cli::output::{PLAIN, paint};
+use crate::cli::pair::{self, Choice};
 use crate::setup::files::{self, NODE_FILE, NodeFile};
 use crate::setup::host::{DEFAULT_PORT, Host, Overrides, parse_address};
 use crate::setup::runtime::block_on;

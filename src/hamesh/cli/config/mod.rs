@@ -1,12 +1,15 @@
 //! `hamesh config`: validates and converts configuration files.
 //!
-//! The subcommands that change the configuration of the cluster are in [`super::revisions`].
+//! The subcommands that change the configuration of the cluster are in [`revisions`].
 
-use super::allow::AllowArgs;
-use super::edit;
+mod allow;
+mod apply_report;
+mod edit;
+mod merge;
+pub mod revisions;
+
 use super::exit::Failure;
-use super::merge::MergeArgs;
-use super::revisions::{ApplyOptions, RevisionCommand};
+use allow::AllowArgs;
 use hamesh_admin::assessment::assess_file;
 use hamesh_admin::status::catalogue::forwarding_problem;
 use hamesh_config::finding::{Assessor, Finding};
@@ -16,6 +19,8 @@ use hamesh_gate::{Gate, GateError};
 use hamesh_model::private_text::remove_marks;
 use hamesh_process::daemon::format_check::is_upgrade_check;
 use hamesh_state::command::Role;
+use merge::MergeArgs;
+use revisions::{ApplyOptions, RevisionCommand};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
