@@ -12,15 +12,12 @@ use super::stand_in;
 use super::systemd::{HAMESH, KEEPALIVED};
 use anyhow::{Context, Result};
 use hamesh_config::{Config, NodeConfig};
-use hamesh_gate::{Gate, GateError};
-use hamesh_kernel::ipvs::Ipvs;
-use hamesh_mesh::transport::lease_address;
 use hamesh_node::failover;
 use hamesh_node::host::keepalived::Keepalived;
 use hamesh_process::daemon::data_dir::DataDir;
 use nix::sys::signal::{SigSet, Signal};
 use serde::{Deserialize, Serialize};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::{fs, io, thread};
 
@@ -58,79 +55,6 @@ impl Record {
     pub fn write(&self) -> Result<()> {
         files::write(Path::new(RECORD_FILE), &toml::to_string(self)?)
     }
-}
-
-/// Returns the reasons why hamesh would not do what `keepalived` does with `config`.
-pub fn config_blockers(keepalived: &Keepalived, config: &Config) -> Vec<String> {
-    let mut reasons = Vec::new();
-
-    if keepalived.vrrp_only && !config.services.is_empty() {
-        reasons.push(
-            "keepalived runs with --vrrp, but hamesh would also run the virtual servers. Remove \
-             them",
-        );
-    }
-    if keepalived.checkers_only && !config.instances.is_empty() {
-        reasons.push(
-            "keepalived runs with --check, but hamesh would also run the VRRP instances. Remove \
-             them",
-        );
-    }
-    if keepalived.namespace.is_some() {
-        reasons.push("keepalived runs with --namespace. Use `net_namespace` in its file instead");
-    }
-
-    reasons.into_iter().map(str::to_owned).collect()
-}
-
-/// Returns the reasons why the switch would fail on this host.
-pub fn host_blockers(keepalived: &Keepalived, config: &Config) -> Vec<String> {
-    let mut reasons = Vec::new();
-
-    let manual = "See \"Migrating by hand\" in the manual";
-    if let Some(unit) = [HAMESH, KEEPALIVED]
-        .into_iter()
-        .find(|unit| !unit.is_installed())
-    {
-        reasons.push(format!("this host has no systemd unit {unit}. {manual}"));
-    } else if keepalived.pid.is_some() && keepalived.pid != KEEPALIVED.main_pid() {
-        reasons.push(format!(
-            "the running keepalived was not started by {KEEPALIVED}. {manual}"
-        ));
-    }
-
-    if matches!(Gate::is_supported(), Ok(false)) {
-        reasons.push(GateError::NoNfTables.to_string());
-    }
-    if !config.services.is_empty()
-        && Ipvs::open().is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
-    {
-        reasons.push(
-            "the file has virtual servers, but the kernel's IPVS is not loaded. Run `modprobe ip_vs`"
-                .to_owned(),
-        );
-    }
-
-    // A running hamesh has bound the ports itself.
-    if HAMESH.main_pid().is_none() {
-        reasons.extend(port_blockers(config));
-    }
-
-    reasons
-}
-
-/// Returns a reason for each mesh or lease port that cannot be bound.
-fn port_blockers(config: &Config) -> Vec<String> {
-    let mut reasons = Vec::new();
-    let mesh_addresses = config.node.address.listen();
-    for address in mesh_addresses.flat_map(|mesh| [mesh, lease_address(mesh)]) {
-        if let Err(error) = UdpSocket::bind(address) {
-            reasons.push(format!(
-                "cannot listen on {address}/udp: {error}. Use another --address"
-            ));
-        }
-    }
-    reasons
 }
 
 pub fn vip_source(keepalived: &Keepalived) -> VipSource<'_> {
@@ -272,24 +196,5 @@ mod tests {
     fn generated_file_selects_the_lines_of_the_config_id() {
         assert_eq!(config().instances["web"].priority, Some(150));
         assert_eq!(election_time(&config()), Duration::from_secs(8));
-    }
-
-    #[test]
-    fn option_blocks_migration_only_if_it_hides_part_of_the_file() {
-        let blockers = |keepalived| config_blockers(&keepalived, &config()).join("\n");
-        assert_eq!(
-            blockers(Keepalived {
-                vrrp_only: true,
-                ..Keepalived::default()
-            }),
-            ""
-        );
-        assert!(
-            blockers(Keepalived {
-                checkers_only: true,
-                ..Keepalived::default()
-            })
-            .contains("--check")
-        );
     }
 }

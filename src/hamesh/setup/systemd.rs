@@ -15,7 +15,7 @@ const DROP_IN_DIRECTORY: &str = "/etc/systemd/system/hamesh.service.d";
 const LOG_LINES: &str = "10";
 
 /// A systemd service.
-#[derive(Clone, Copy, derive_more::Display)]
+#[derive(Clone, Copy, Debug, derive_more::Display)]
 pub struct Unit<'a>(pub &'a str);
 
 pub const HAMESH: Unit<'static> = Unit("hamesh.service");

@@ -4,6 +4,7 @@
 //! and stores a [`Record`] of how to undo the change. Only then does it stop keepalived and start
 //! hamesh. If hamesh does not become ready, the host returns to keepalived.
 
+mod blockers;
 mod finish;
 mod plan;
 mod rollback;
@@ -28,7 +29,7 @@ use hamesh_admin::assessment::assess;
 use hamesh_admin::status::report::Status;
 use hamesh_admin::tie_breaker_choice::{ClusterFacts, Selection};
 use hamesh_config::Config;
-use hamesh_config::finding::{Assessor, Decision};
+use hamesh_config::finding::Assessor;
 use hamesh_kernel::netns;
 use hamesh_kernel::socket::LanSearch;
 use hamesh_mesh::join::JoinToken;
@@ -143,7 +144,7 @@ impl MigrateArgs {
         }
         let trial = CheckTrial::run(&keepalived, config)?;
         print_trial(&trial);
-        self.ensure_no_blockers(&keepalived, config, &decision, &trial)?;
+        blockers::ensure_none(&keepalived, config, decision, &trial, self.force)?;
 
         let join_token = if is_member { None } else { token.as_ref() };
         if let Some(Choice::TieBreaker(address)) = self.pair {
@@ -177,42 +178,6 @@ impl MigrateArgs {
 
         let status = take_over(&keepalived, config, &record)?;
         self.finish(config, &status)
-    }
-
-    /// Fails with a list of everything in the configuration or on the host that prevents a
-    /// migration.
-    fn ensure_no_blockers(
-        &self,
-        keepalived: &Keepalived,
-        config: &Config,
-        decision: &Decision,
-        trial: &CheckTrial,
-    ) -> Result<(), Failure> {
-        let errors = decision.errors.iter().map(ToString::to_string);
-        let risks = decision
-            .risks
-            .iter()
-            .map(|risk| format!("{risk}. Or add --force"));
-        let mut blockers: Vec<_> = errors.chain(risks).collect();
-        blockers.extend(migration::config_blockers(keepalived, config));
-        blockers.extend(migration::host_blockers(keepalived, config));
-
-        if !self.force && !trial.dropped.is_empty() {
-            blockers.push(format!(
-                "hamesh would drop {} of the real servers that keepalived uses, as shown above. \
-                 Correct them or their checks, or add --force",
-                trial.dropped.len()
-            ));
-        }
-
-        if blockers.is_empty() {
-            return Ok(());
-        }
-        let message = format!(
-            "cannot migrate this host, and nothing was changed:\n  {}",
-            blockers.join("\n  ")
-        );
-        Err(Failure::refused(message))
     }
 
     /// Performs the last steps again on a host where hamesh has already replaced keepalived.
