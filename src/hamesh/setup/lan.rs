@@ -18,6 +18,8 @@ use std::net::IpAddr;
 
 /// The most hosts to probe on one LAN.
 const MAX_NEIGHBOURS: usize = 64;
+/// The most VIPs that are probed without printing the progress. That takes 3 s.
+const MAX_VIPS_WITHOUT_PROGRESS: usize = 5;
 
 /// A sign that this host is cut off, or that another one still serves.
 #[derive(Debug, thiserror::Error)]
@@ -167,16 +169,40 @@ pub fn find_other_owner(config: &Config) -> Result<Option<LanObstacle>> {
 /// Returns a VRRP VIP of `config` that another host uses, and that host's MAC address.
 ///
 /// Prints a warning for each interface that is missing or has no MAC address. Takes 0.2 to 0.6 s
-/// per unused VIP, and needs `CAP_NET_RAW`.
+/// per unused VIP, so a long search prints its progress. Needs `CAP_NET_RAW`.
 pub fn find_used_vip(config: &Config) -> Result<Option<(IpAddr, Mac)>> {
-    for ((interface, _), vips) in vips_by_lan(config) {
-        let user = find_user(interface, &vips)
+    let lans = vips_by_lan(config);
+    let mut progress = ProbeProgress {
+        started: 0,
+        total: lans.values().map(Vec::len).sum(),
+    };
+
+    for ((interface, _), vips) in lans {
+        let user = find_user(interface, &vips, &mut progress)
             .with_context(|| format!("cannot probe {interface} for the VIPs"))?;
         if user.is_some() {
             return Ok(user);
         }
     }
     Ok(None)
+}
+
+/// Counts the VIPs of one [`find_used_vip`].
+struct ProbeProgress {
+    started: usize,
+    total: usize,
+}
+
+impl ProbeProgress {
+    /// Reports that the probes for `count` more VIPs begin.
+    fn start(&mut self, count: usize) {
+        self.started += count;
+
+        let Self { started, total } = *self;
+        if total > MAX_VIPS_WITHOUT_PROGRESS {
+            eprintln!("checking that no other host uses the VIPs: {started} of {total}");
+        }
+    }
 }
 
 /// Groups the VRRP VIPs of `config` by their interface and family.
@@ -192,7 +218,11 @@ fn vips_by_lan(config: &Config) -> BTreeMap<(&str, Family), Vec<IpAddr>> {
 }
 
 /// As [`find_used_vip`], for one or more `vips` of one family.
-fn find_user(interface: &str, vips: &[IpAddr]) -> Result<Option<(IpAddr, Mac)>> {
+fn find_user(
+    interface: &str,
+    vips: &[IpAddr],
+    progress: &mut ProbeProgress,
+) -> Result<Option<(IpAddr, Mac)>> {
     let Some(link) = read_link(interface)?.filter(|link| link.mac.is_some()) else {
         eprintln!(
             "warning: cannot check whether {} is in use, because {interface} is missing or has no \
@@ -209,6 +239,7 @@ fn find_user(interface: &str, vips: &[IpAddr]) -> Result<Option<(IpAddr, Mac)>> 
             .context("it has no IPv6 address")?;
         let targets = chunk.iter().copied().collect();
 
+        progress.start(chunk.len());
         let mut users = LanSearch::new(interface, source).find_users(&targets)?;
         if let Some(user) = users.pop_first() {
             return Ok(Some(user));

@@ -344,7 +344,10 @@ fn rebuilt_host_founds_no_second_cluster(lab: &Fixture) -> Result<()> {
     for addresses in lists {
         rebuilt.write("/etc/hamesh/cluster.toml", group("main", 1, &addresses))?;
         let refusal = format!("{} is in use by", addresses[addresses.len() - 1]);
-        let messages = [&refusal, "hamesh join", "hamesh migrate", "init --force"];
+        let mut messages = vec![&*refusal, "hamesh join", "hamesh migrate", "init --force"];
+        if addresses.len() > 1 {
+            messages.extend(["the VIPs: 25 of 31", "the VIPs: 31 of 31"]);
+        }
         ensure_exit(&rebuilt, "hamesh init", 1, &messages)?;
     }
 
