@@ -218,6 +218,21 @@ impl Cluster {
         Ok(())
     }
 
+    /// Configures `node`, whose mesh address is `first`, to use `second` as another link.
+    ///
+    /// # Errors
+    /// A file cannot be read or written.
+    pub fn add_link(&self, node: usize, first: Ipv4Addr, second: Ipv4Addr) -> Result<()> {
+        let links = [first, second].map(|ip| format!("{ip}:{MESH_PORT}"));
+        let file = self.config_file(node);
+        let text = edit(
+            &fs::read_to_string(&file)?,
+            &format!("listen = {:?}", links[0]),
+            &format!("listen = {links:?}"),
+        );
+        fs::write(&file, text).with_context(|| file.display().to_string())
+    }
+
     fn write_node_configs(hosts: &[(Host, Ipv4Addr)], program: &Path) -> Result<Self> {
         let nodes = hosts
             .iter()

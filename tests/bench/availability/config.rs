@@ -10,6 +10,12 @@ const PRIORITIES: [u8; 2] = [254, 253];
 pub const ADDRESS: &str = "10.77.0.100/24";
 /// The LAN address of the witness's host.
 pub const TIE_BREAKER: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 14);
+/// Those of lb1, lb2 and the witness's host.
+pub const LAN_ADDRESSES: [Ipv4Addr; 3] = [
+    Ipv4Addr::new(10, 77, 0, 11),
+    Ipv4Addr::new(10, 77, 0, 12),
+    TIE_BREAKER,
+];
 /// The path of [`Config::script`] on each host.
 pub const SCRIPT: &str = "/run/script";
 
@@ -40,6 +46,17 @@ pub enum Arbiter {
     PowerFencing,
 }
 
+/// The networks that carry hamesh's mesh.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Mesh {
+    /// A network of its own.
+    Separate,
+    /// The LAN of the VIP.
+    Lan,
+    /// A network of its own, and the LAN as its second link.
+    Both,
+}
+
 /// The disks that hold hamesh's data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Storage {
@@ -58,8 +75,7 @@ pub struct Config {
     pub interface: &'static str,
     pub vrid: u8,
     pub addresses: &'static [&'static str],
-    /// Whether the mesh shares the LAN with the VIP, instead of having a network of its own.
-    pub mesh_on_lan: bool,
+    pub mesh: Mesh,
     /// Whether lb1 is a virtual machine with idle connections. It supports no step but a pause.
     pub holder_is_guest: bool,
     /// Whether each director runs a process that hamesh tracks.
@@ -86,7 +102,7 @@ impl Config {
         interface: LAN_NIC,
         vrid: VRID,
         addresses: &[ADDRESS],
-        mesh_on_lan: false,
+        mesh: Mesh::Separate,
         holder_is_guest: false,
         tracks_process: false,
         lease_profile: "default",
@@ -100,7 +116,7 @@ impl Config {
 
     /// The set-up that the README teaches, but with a witness.
     pub const ONE_NETWORK: Self = Self {
-        mesh_on_lan: true,
+        mesh: Mesh::Lan,
         tracks_process: true,
         ..Self::DEFAULT
     };

@@ -1,6 +1,6 @@
 //! The processes of one program on the nodes of a site.
 
-use super::config::{Arbiter, Config, Storage, TIE_BREAKER};
+use super::config::{Arbiter, Config, LAN_ADDRESSES, Mesh, Storage, TIE_BREAKER};
 use crate::HAMESH;
 use crate::program::Program;
 use anyhow::{Context, Result, ensure};
@@ -60,6 +60,12 @@ impl Daemons {
         let mut cluster =
             Cluster::configure_hosts(hosts, Path::new(HAMESH), &config.to_cluster_toml())?
                 .without_ipvs();
+
+        if config.mesh == Mesh::Both {
+            for (node, (_, first)) in hosts.iter().enumerate() {
+                cluster.add_link(node, *first, LAN_ADDRESSES[node])?;
+            }
+        }
 
         let mut disks = Vec::new();
         let mut loop_disks = Vec::new();

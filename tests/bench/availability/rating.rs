@@ -155,6 +155,9 @@ impl Comparison {
             .is_some_and(|it| it.longest > HANDOVER_WAIT);
         if !self.hamesh.two_owners.is_zero()
             || self.hamesh.still_down
+            || situation
+                .max_outage
+                .is_some_and(|max| self.hamesh.outage > max)
             || self.has_excess_disruption()
             || self.hamesh.working_connections < self.keepalived.working_connections
             || (waits_too_long && situation.move_kind == Some(MoveKind::Handover))

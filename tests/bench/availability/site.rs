@@ -3,7 +3,7 @@
 //! A step that has no counterpart in keepalived, such as any step on the witness, does nothing
 //! there.
 
-use super::config::{Config, SCRIPT, TIE_BREAKER};
+use super::config::{Config, LAN_ADDRESSES, Mesh, SCRIPT};
 use super::daemons::{Daemons, power_file, reload_keepalived};
 use super::rating::{Disruption, Measurement, Wait};
 use super::situations::Situation;
@@ -25,7 +25,6 @@ use hamesh_lab::{ADVERT_SECONDS, LAN_NIC, PREFIX, VIP};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::fs::{self, Permissions};
-use std::net::Ipv4Addr;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::thread::sleep;
@@ -37,11 +36,6 @@ pub const LB2: usize = 1;
 pub const WITNESS: usize = 2;
 pub const NODES: [usize; 3] = [LB1, LB2, WITNESS];
 
-pub const LAN_ADDRESSES: [Ipv4Addr; 3] = [
-    Ipv4Addr::new(10, 77, 0, 11),
-    Ipv4Addr::new(10, 77, 0, 12),
-    TIE_BREAKER,
-];
 const WITNESS_MAC: [u8; 6] = [2, 0, 10, 77, 0, 14];
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(5);
@@ -101,10 +95,9 @@ impl Site {
             .add_address(LAN_NIC, LAN_ADDRESSES[WITNESS], PREFIX)?;
 
         let hosts = NODES.map(|node| {
-            let address = if config.mesh_on_lan {
-                LAN_ADDRESSES[node]
-            } else {
-                topology.mesh_address(topology_index(node))
+            let address = match config.mesh {
+                Mesh::Lan => LAN_ADDRESSES[node],
+                Mesh::Separate | Mesh::Both => topology.mesh_address(topology_index(node)),
             };
             (host(&topology, node).clone(), address)
         });

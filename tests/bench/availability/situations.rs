@@ -10,6 +10,7 @@ mod network;
 mod one_network;
 mod pairs;
 mod processes;
+mod two_links;
 
 use super::config::Config;
 use super::rating::Exception;
@@ -44,6 +45,8 @@ pub struct Situation {
     pub play: Play,
     pub config: Config,
     pub exception: Option<Exception>,
+    /// A target for hamesh's outage that does not depend on keepalived's.
+    pub max_outage: Option<Duration>,
     /// Set if the situation measures the wait of an open connection.
     pub move_kind: Option<MoveKind>,
     /// Whether the steps would disturb a situation that is played at the same time.
@@ -62,6 +65,7 @@ impl Situation {
             play,
             config: Config::DEFAULT,
             exception: None,
+            max_outage: None,
             move_kind: None,
             is_cpu_bound: false,
             cause_of_miss: None,
@@ -82,6 +86,13 @@ impl Situation {
 
     const fn majority_unreachable(self, time: Duration) -> Self {
         self.exception(Exception::MajorityUnreachable(time))
+    }
+
+    const fn max_outage(self, time: Duration) -> Self {
+        Self {
+            max_outage: Some(time),
+            ..self
+        }
     }
 
     const fn with_waiting_client(self, kind: MoveKind) -> Self {
@@ -124,6 +135,7 @@ pub fn all() -> impl Iterator<Item = &'static Situation> {
         one_network::SITUATIONS,
         pairs::SITUATIONS,
         gaps::SITUATIONS,
+        two_links::SITUATIONS,
         guests::SITUATIONS,
     ]
     .into_iter()

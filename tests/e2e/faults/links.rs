@@ -122,9 +122,11 @@ fn configure_two_links(topology: &Topology, cluster: &Cluster) -> Result<[Port; 
         .witness
         .add_address(LAN_NIC, lan_address(topology, WITNESS), 24)?;
     for node in NODES {
-        let addresses = [topology.mesh_address(node), lan_address(topology, node)]
-            .map(|ip| format!("{ip}:{MESH_PORT}"));
-        replace_listen(topology, cluster, node, &format!("listen = {addresses:?}"))?;
+        cluster.add_link(
+            node,
+            topology.mesh_address(node),
+            lan_address(topology, node),
+        )?;
     }
     Ok(NODES.map(|node| {
         topology

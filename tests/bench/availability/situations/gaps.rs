@@ -1,13 +1,13 @@
 //! Short network gaps and pauses. Their damage is in the transitions and the reset connections.
 
-use super::super::config::{Arbiter, Config};
+use super::super::config::{Arbiter, Config, Mesh};
 use super::super::site::{LB1, NODES, Site};
 use super::Situation;
 use anyhow::Result;
 use std::time::{Duration, Instant};
 
 /// The default lease must tolerate this network gap.
-const GAP: Duration = Duration::from_millis(1900);
+pub(super) const GAP: Duration = Duration::from_millis(1900);
 /// The default lease must tolerate this pause.
 const PAUSE: Duration = Duration::from_secs(2);
 /// The `dedicated` profile must tolerate this network gap.
@@ -17,7 +17,7 @@ const LONG_GAP: Duration = Duration::from_secs(3);
 
 const LEASE_EXPIRY: &str = "The holder's lease expires, so it must give up the VIP.";
 
-const QUORUM: Config = Config {
+pub(super) const QUORUM: Config = Config {
     measures_disruption: true,
     script: Some("#!/bin/sh\necho $3 >>/run/transitions\n"),
     cluster_toml: r#"notify = { any = { command = ["/run/script"] } }"#,
@@ -25,7 +25,7 @@ const QUORUM: Config = Config {
     ..Config::DEFAULT
 };
 const QUORUM_ON_ONE_NETWORK: Config = Config {
-    mesh_on_lan: true,
+    mesh: Mesh::Lan,
     tracks_process: true,
     ..QUORUM
 };
@@ -34,7 +34,7 @@ const PAIR: Config = Config {
     ..QUORUM
 };
 const PAIR_ON_ONE_NETWORK: Config = Config {
-    mesh_on_lan: true,
+    mesh: Mesh::Lan,
     tracks_process: true,
     ..PAIR
 };
@@ -156,7 +156,7 @@ pub const SITUATIONS: &[Situation] = &[
     }),
 ];
 
-fn block_ports(site: &mut Site, nodes: &[usize], time: Duration) -> Result<()> {
+pub(super) fn block_ports(site: &mut Site, nodes: &[usize], time: Duration) -> Result<()> {
     for &node in nodes {
         site.topology.lan.set_plugged(site.lan_port(node), false);
     }

@@ -1,6 +1,6 @@
 //! The holder is a virtual machine, whose clocks stop while it is paused.
 
-use super::super::config::{Arbiter, Config};
+use super::super::config::{Arbiter, Config, Mesh};
 use super::super::site::Site;
 use super::{FAULT_DURATION, Situation};
 use anyhow::Result;
@@ -10,7 +10,7 @@ const STALE_LEASE: &str = "The guest's lease is still valid by its own clock, so
 
 const GUEST: Config = Config {
     holder_is_guest: true,
-    mesh_on_lan: true,
+    mesh: Mesh::Lan,
     ..Config::DEFAULT
 };
 

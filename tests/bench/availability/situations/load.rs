@@ -1,6 +1,6 @@
 //! Overload, and other programs on and behind the directors.
 
-use super::super::config::Config;
+use super::super::config::{Config, Mesh};
 use super::super::site::{LB1, LB2, Site, WITNESS};
 use super::{FAULT_DURATION, MoveKind, Situation};
 use anyhow::{Result, ensure};
@@ -36,7 +36,7 @@ pub const SITUATIONS: &[Situation] = &[
         flood,
     )
     .config(Config {
-        mesh_on_lan: true,
+        mesh: Mesh::Lan,
         ..Config::DEFAULT
     })
     .cpu_bound(),

@@ -1,7 +1,7 @@
 //! Lost links, partitions and packet loss.
 
-use super::super::config::Config;
-use super::super::site::{LAN_ADDRESSES, LB1, LB2, NODES, Site, WITNESS};
+use super::super::config::{Config, LAN_ADDRESSES, Mesh};
+use super::super::site::{LB1, LB2, NODES, Site, WITNESS};
 use super::processes::crash;
 use super::{FAULT_DURATION, SILENT_PORT_WAIT, Situation};
 use anyhow::{Result, ensure};
@@ -75,7 +75,7 @@ pub const SITUATIONS: &[Situation] = &[
         lose_packets,
     )
     .config(Config {
-        mesh_on_lan: true,
+        mesh: Mesh::Lan,
         ..Config::DEFAULT
     }),
     Situation::new(
@@ -98,7 +98,7 @@ pub const SITUATIONS: &[Situation] = &[
         restart_with_new_addresses,
     )
     .config(Config {
-        mesh_on_lan: true,
+        mesh: Mesh::Lan,
         ..Config::DEFAULT
     })
     .cause_of_miss(
