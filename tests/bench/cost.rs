@@ -4,6 +4,7 @@
 //! A row is one experiment, and yields several figures. It fails if the work was not done, but not
 //! if it misses a target.
 
+mod active_pair;
 mod change;
 mod checks;
 mod clients;

@@ -7,7 +7,8 @@ use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use rtnetlink::packet_route::address::AddressAttribute;
-use rtnetlink::{Handle, LinkUnspec, LinkVeth};
+use rtnetlink::packet_route::link::MacVlanMode;
+use rtnetlink::{Handle, LinkMacVlan, LinkUnspec, LinkVeth};
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File};
 use std::future::Future;
@@ -199,6 +200,21 @@ impl Host {
             Ok(handle.link().change(moved.build()).execute().await?)
         });
         result.with_context(|| format!("connecting {} to {}", peer.name, self.name))
+    }
+
+    /// Gives `peer` a MACVLAN device with the same name on top of `interface`. `peer` then reaches
+    /// the other hosts on that network, but not this one.
+    ///
+    /// # Errors
+    /// A netlink request fails.
+    pub fn share_interface(&self, interface: &str, peer: &Self) -> Result<()> {
+        let result = self.netns.netlink(|handle| async move {
+            let parent = link_index(&handle, interface).await?;
+            let device = LinkMacVlan::new(interface, parent, MacVlanMode::Bridge)
+                .setns_by_fd(peer.netns.as_raw_fd());
+            Ok(handle.link().add(device.build()).execute().await?)
+        });
+        result.with_context(|| format!("sharing {interface} with {}", peer.name))
     }
 
     /// Adds an address to an interface and brings the interface up.

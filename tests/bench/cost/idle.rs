@@ -7,6 +7,7 @@ use crate::tracked_process;
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::cluster::{Cluster, cluster_toml};
 use hamesh_lab::host::Process;
+use hamesh_lab::neighbours::ArpRequester;
 use hamesh_lab::status::Status;
 use hamesh_lab::topology::PRIORITIES;
 use hamesh_lab::usage::Memory;
@@ -30,6 +31,31 @@ pub(super) const HOLDER: usize = 0;
 pub(super) const STANDBY: usize = 1;
 pub(super) const TIE_BREAKER: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 254);
 
+/// The ARP requests per second on a busy LAN.
+const ARP_RATE: u32 = 50;
+
+/// The other hosts on the LAN.
+#[derive(Clone, Copy)]
+enum Neighbours {
+    Quiet,
+    /// One of them broadcasts ARP requests that concern no director.
+    Busy,
+}
+
+impl Neighbours {
+    /// The requests continue until the result is dropped.
+    fn start(self, lan: &Lan, dir: &Path) -> Result<Option<ArpRequester>> {
+        if let Self::Quiet = self {
+            return Ok(None);
+        }
+
+        let host = lan.add_host("neighbour", dir)?;
+        let source = Ipv4Addr::new(10, 77, 0, 200);
+        let target = Ipv4Addr::new(10, 77, 0, 201);
+        ArpRequester::start(&host, source, target, ARP_RATE).map(Some)
+    }
+}
+
 struct Usage {
     /// Per second.
     wakeups: f64,
@@ -39,10 +65,16 @@ struct Usage {
 }
 
 pub fn measure(dir: &Path, window: Duration) -> Result<Vec<Figure>> {
-    let keepalived = measure_keepalived(&dir.join("keepalived"), window)?;
+    let mut figures = compare_on_quiet_lan(&dir.join("quiet"), window)?;
+    figures.extend(compare_on_busy_lan(&dir.join("busy"), window)?);
+    Ok(figures)
+}
+
+fn compare_on_quiet_lan(dir: &Path, window: Duration) -> Result<Vec<Figure>> {
+    let keepalived = measure_keepalived(&dir.join("keepalived"), window, Neighbours::Quiet)?;
     let follower = measure_follower(&dir.join("follower"), window)?;
     let leader = measure_leader(&dir.join("leader"), window)?;
-    let pair = measure_pair(&dir.join("pair"), window)?;
+    let pair = measure_pair(&dir.join("pair"), window, Neighbours::Quiet)?;
     let figures = |(holder, usage, wakeup_target): (&str, Usage, Target)| {
         [
             Figure::new(format!("{holder}: wake-ups"), usage.wakeups, "/s")
@@ -74,8 +106,21 @@ pub fn measure(dir: &Path, window: Duration) -> Result<Vec<Figure>> {
     .collect())
 }
 
-fn measure_keepalived(dir: &Path, window: Duration) -> Result<Usage> {
+fn compare_on_busy_lan(dir: &Path, window: Duration) -> Result<[Figure; 2]> {
+    let keepalived = measure_keepalived(&dir.join("keepalived"), window, Neighbours::Busy)?;
+    let pair = measure_pair(&dir.join("pair"), window, Neighbours::Busy)?;
+
+    let holder = format!("The same, with {ARP_RATE} ARP broadcasts/s");
+    Ok([
+        Figure::new(format!("{holder}: wake-ups"), pair.wakeups, "/s")
+            .keepalived(keepalived.wakeups),
+        Figure::new(format!("{holder}: CPU"), pair.cpu, " %").keepalived(keepalived.cpu),
+    ])
+}
+
+fn measure_keepalived(dir: &Path, window: Duration, neighbours: Neighbours) -> Result<Usage> {
     let lan = Lan::with_directors(dir, 1)?;
+    let _requester = neighbours.start(&lan, dir)?;
     let process = keepalived::start(
         lan.host(0),
         &keepalived::program()?,
@@ -111,8 +156,9 @@ fn measure_leader(dir: &Path, window: Duration) -> Result<Usage> {
 
 /// keepalived's figures are without a tracker, because `vrrp_track_process` does not work in a
 /// network namespace. It does not poll.
-fn measure_pair(dir: &Path, window: Duration) -> Result<Usage> {
+fn measure_pair(dir: &Path, window: Duration, neighbours: Neighbours) -> Result<Usage> {
     let lan = Lan::with_directors(dir, 2)?;
+    let _requester = neighbours.start(&lan, dir)?;
     let gateway = lan.add_host("gateway", dir)?;
     gateway.add_address(LAN_NIC, TIE_BREAKER, PREFIX)?;
 

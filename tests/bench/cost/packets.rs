@@ -3,10 +3,12 @@
 //! A veth pair processes a packet within the sender's system call, up to the receiver's socket. One
 //! thread sends and receives, so its CPU time covers the whole path.
 
+use super::active_pair::{self, ActivePair};
 use super::figure::{Figure, Target};
 use super::line::{BACKEND, Line};
 use super::paired::{self, Flow, measure_thread};
 use crate::HAMESH;
+use crate::program::Program;
 use crate::routers::{Routers, host_addresses, vip_count};
 use anyhow::{Context, Result, ensure};
 use hamesh_lab::cluster::Cluster;
@@ -25,6 +27,7 @@ const MANY_VIPS: Routers = Routers {
     addresses_each: 4,
     ..ONE_VIP
 };
+const PAIR_TARGET: Target = Target::Ratio(1.4);
 const PRIORITY: u8 = 200;
 const PAYLOAD: [u8; 64] = [0; 64];
 /// Packets that are sent before any is received. They must fit into the socket's receive buffer.
@@ -122,7 +125,19 @@ fn transfer_burst(from: &UdpSocket, to: &UdpSocket) -> Result<()> {
 pub fn measure(dir: &Path, window: Duration) -> Result<Vec<Figure>> {
     let [vip, with_reply, forwarded, local] = compare(&dir.join("one"), ONE_VIP, "", window)?;
     let [many, ..] = compare(&dir.join("many"), MANY_VIPS, ", with 4,000 VIPs", window)?;
-    Ok(vec![vip, with_reply, forwarded, local, many])
+    let pair = compare_pairs(&dir.join("pair"), window)?;
+    Ok(vec![vip, with_reply, forwarded, local, many, pair])
+}
+
+fn compare_pairs(dir: &Path, window: Duration) -> Result<Figure> {
+    let dirs = [dir.join("hamesh"), dir.join("keepalived")];
+    let networks = [Line::new(&dirs[0])?, Line::new(&dirs[1])?];
+    let _hamesh = ActivePair::start(Program::Hamesh, &networks[0], &dirs[0])?;
+    let _keepalived = ActivePair::start(Program::Keepalived, &networks[1], &dirs[1])?;
+
+    let work = "CPU per UDP packet to a VIP, in a pair with a VIP on each director".to_owned();
+    let open = |line: &Line| UdpFlow::open(line, Destination::Vip(active_pair::VIPS[0]));
+    Ok(paired::compare(work, &networks, window / 4, open)?.target(PAIR_TARGET))
 }
 
 /// Starts both programs with these virtual routers, and measures each destination for a quarter of

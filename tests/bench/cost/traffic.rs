@@ -3,6 +3,7 @@
 //! One thread is both the clients and the server. A veth pair processes a packet within the sender's
 //! system call, so that thread's CPU time and HAProxy's cover the whole path.
 
+use super::active_pair::{self, ActivePair};
 use super::figure::{Figure, Target};
 use super::line::{BACKEND, Line};
 use super::paired::{self, Flow, measure_thread};
@@ -24,7 +25,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 const RATIO_TARGET: Target = Target::Ratio(1.2);
-const VIP: Ipv4Addr = Ipv4Addr::new(10, 100, 1, 1);
+const VIP: Ipv4Addr = active_pair::VIPS[0];
 const PORT: u16 = 80;
 /// The clients that have a request outstanding at the same time.
 const CLIENTS: u32 = 16;
@@ -40,6 +41,8 @@ const RESPONSE: &[u8] = b"HTTP/1.1 200 OK\r\ncontent-length: 3\r\n\r\nok\n";
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Forwarding {
     Haproxy,
+    /// The same, on a director of an [`ActivePair`].
+    HaproxyInPair,
     DirectRouting,
     Nat,
 }
@@ -61,6 +64,8 @@ pub fn measure(dir: &Path, options: &Options) -> Result<Vec<Figure>> {
     let mut figures = Vec::new();
     if !vm::is_guest() {
         figures.extend(compare("HAProxy", Forwarding::Haproxy)?);
+        let name = "HAProxy, in a pair with a VIP on each director";
+        figures.extend(compare(name, Forwarding::HaproxyInPair)?);
     }
 
     if ipvs::is_available() {
@@ -109,7 +114,13 @@ struct Site {
     line: Line,
     listener: TcpListener,
     haproxy: Option<Arc<Process>>,
-    _master: Process,
+    _directors: Directors,
+}
+
+#[expect(dead_code, reason = "held for their drop")]
+enum Directors {
+    Single(Process),
+    Pair(ActivePair),
 }
 
 impl Site {
@@ -126,15 +137,16 @@ impl Site {
         // This also limits `accept`, and the accepted sockets inherit it.
         SockRef::from(&listener).set_read_timeout(Some(TIMEOUT))?;
 
-        let config = keepalived::config_path(&line.director);
-        fs::write(config, keepalived_conf(forwarding))?;
-        if program == Program::Hamesh {
-            single_node::init(&line.director)?;
-        }
-        let master = single_node::start(program, &line.director)?;
+        let directors = if forwarding == Forwarding::HaproxyInPair {
+            Directors::Pair(ActivePair::start(program, &line, dir)?)
+        } else {
+            Directors::Single(start_single_node(program, &line, forwarding)?)
+        };
 
         let haproxy = match forwarding {
-            Forwarding::Haproxy => Some(Arc::new(start_haproxy(&line)?)),
+            Forwarding::Haproxy | Forwarding::HaproxyInPair => {
+                Some(Arc::new(start_haproxy(&line)?))
+            }
             Forwarding::DirectRouting | Forwarding::Nat => None,
         };
 
@@ -142,9 +154,18 @@ impl Site {
             line,
             listener,
             haproxy,
-            _master: master,
+            _directors: directors,
         })
     }
+}
+
+fn start_single_node(program: Program, line: &Line, forwarding: Forwarding) -> Result<Process> {
+    let config = keepalived::config_path(&line.director);
+    fs::write(config, keepalived_conf(forwarding))?;
+    if program == Program::Hamesh {
+        single_node::init(&line.director)?;
+    }
+    single_node::start(program, &line.director)
 }
 
 /// Gives the server its route to the clients. With direct routing, that bypasses the director.
@@ -178,7 +199,7 @@ fn keepalived_conf(forwarding: Forwarding) -> String {
         lan(0)
     );
     let method = match forwarding {
-        Forwarding::Haproxy => return instance,
+        Forwarding::Haproxy | Forwarding::HaproxyInPair => return instance,
         Forwarding::DirectRouting => "DR",
         Forwarding::Nat => "NAT",
     };
