@@ -52,6 +52,7 @@ impl Neighbours {
         let host = lan.add_host("neighbour", dir)?;
         let source = Ipv4Addr::new(10, 77, 0, 200);
         let target = Ipv4Addr::new(10, 77, 0, 201);
+        host.add_address(LAN_NIC, source, PREFIX)?;
         ArpRequester::start(&host, source, target, ARP_RATE).map(Some)
     }
 }

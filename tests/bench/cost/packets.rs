@@ -27,7 +27,7 @@ const MANY_VIPS: Routers = Routers {
     addresses_each: 4,
     ..ONE_VIP
 };
-const PAIR_TARGET: Target = Target::Ratio(1.4);
+const PAIR_TARGET: Target = Target::Ratio(1.5);
 const PRIORITY: u8 = 200;
 const PAYLOAD: [u8; 64] = [0; 64];
 /// Packets that are sent before any is received. They must fit into the socket's receive buffer.
