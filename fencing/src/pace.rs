@@ -9,6 +9,9 @@ use std::time::Duration;
 const MIN_RENEWALS_PER_LEASE: u32 = 5;
 /// A longer interval would reduce the tolerated gap without speeding up a failover.
 const MAX_RENEW_INTERVAL: Duration = Duration::from_millis(200);
+/// The gap that VRRP tolerates with advertisements of 1 s. Its timeout is three intervals (RFC 9568
+/// section 6.1), and a gap can begin just before an advertisement.
+const VRRP_GAP: Duration = Duration::from_secs(2);
 
 /// The time between two renewals of a holder's lease of `ttl`: a fifth of it, and at most 200 ms.
 pub fn renew_interval(ttl: Duration) -> Duration {
@@ -20,6 +23,18 @@ pub fn renew_interval(ttl: Duration) -> Duration {
 /// A gap can begin just before a renewal. Another interval is left to renew after it.
 pub fn tolerated_gap(ttl: Duration) -> Duration {
     ttl - renew_interval(ttl) * 2
+}
+
+/// The longest gap of the LAN alone that moves no group of a holder with `links` mesh links.
+///
+/// A second link keeps the lease alive, so it need not limit the gap. A lease of less than a second
+/// still does, because it is chosen for the speed of every failover.
+pub fn tolerated_lan_gap(ttl: Duration, links: usize) -> Duration {
+    if links > 1 && ttl >= Duration::from_secs(1) {
+        tolerated_gap(ttl).max(VRRP_GAP)
+    } else {
+        tolerated_gap(ttl)
+    }
 }
 
 /// The shortest lease whose [`tolerated_gap`] is `gap`.

@@ -13,11 +13,13 @@ use hamesh_config::{LEASE_PROFILES, LeaseProfile};
 use hamesh_director::PeerLinks;
 use hamesh_fencing::clock::MAX_CLOSE_DELAY;
 use hamesh_fencing::placement::LanReachability;
+use hamesh_state::address::{LinkAddress, MeshAddress};
 use hamesh_state::command::{
     Command, FencingToken, GroupName, LogOrigin, NodeId, SessionId, WallTime,
 };
 use hamesh_state::state::State;
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -68,6 +70,8 @@ pub struct Environment {
     pub mesh_cuts: BTreeMap<u64, Links>,
     pub lan_cuts: BTreeMap<u64, Links>,
     pub networks: Networks,
+    /// The number of links in each member's address. A cut of the mesh affects all of them.
+    pub link_count: usize,
     /// Lost messages per thousand.
     pub loss_rate: u32,
     /// Delayed lease messages per thousand.
@@ -175,6 +179,7 @@ impl Environment {
             planner_selects_voters: rng.u8(0..3) == 0,
             forced_voters: None,
             forced_lan_reports: None,
+            link_count: 1,
             gossip: PeerLinks::default(),
             next_gossip_round: Time::ZERO,
             observed: Observations::default(),
@@ -225,6 +230,12 @@ impl Environment {
 
     pub fn longest_ttl(&self) -> Duration {
         self.profiles[0].ttl.max(self.profiles[1].ttl)
+    }
+
+    /// The address of any member. The simulated network does not use it.
+    pub fn mesh_address(&self) -> MeshAddress {
+        let link = LinkAddress::direct((Ipv4Addr::LOCALHOST, 7112).into());
+        MeshAddress::try_from(vec![link; self.link_count]).expect("one or two links")
     }
 
     pub fn pick<T: Copy>(&mut self, choices: &[T]) -> T {

@@ -162,6 +162,7 @@ fn run_gaps(mut env: Environment) -> World {
     }
     let ttl = env.pick(&liveness::tolerated_gap::TTLS);
     env.set_lease(Duration::from_millis(ttl));
+    env.link_count = env.pick(&[1, 2]);
 
     let mut world = World::new(env);
     liveness::tolerated_gap::run(&mut world);

@@ -20,7 +20,6 @@ use hamesh_state::command::{
 use hamesh_state::membership::Membership;
 use hamesh_state::state::State;
 use std::collections::BTreeMap;
-use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -322,7 +321,7 @@ fn initial_disk(env: &mut Environment, ids: &[NodeId], voters: usize) -> Disk {
             name,
             role,
             rack,
-            address: (Ipv4Addr::LOCALHOST, 7112).into(),
+            address: env.mesh_address(),
             key: [0; 32],
         };
         if commands.is_empty() {

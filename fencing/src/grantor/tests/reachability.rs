@@ -1,5 +1,6 @@
 use super::*;
 use LanReachability::{AdvertsOnly, Isolated, Majority, OneWay, ReceivesOnly, SomeHosts, Unknown};
+use hamesh_state::address::LinkAddress;
 
 /// Delivers the reports of the holder, node 1, and of the standbys.
 fn report(
@@ -45,6 +46,20 @@ fn separate_gaps_do_not_add_up() {
 
     assert_eq!(fixture.proposed_transfer(6700), None);
     assert!(fixture.proposed_transfer(6800).is_some());
+}
+
+#[test]
+fn holder_with_two_links_may_be_isolated_for_longer_than_its_short_lease() {
+    let mut fixture = Fixture::new();
+    let links = [1, 2].map(|port| LinkAddress::direct((Ipv4Addr::LOCALHOST, port).into()));
+    let holder = fixture.state.members.get_mut(&NodeId(1)).unwrap();
+    holder.address = links.to_vec().try_into().unwrap();
+    fixture.deliver_state(&voters(1, &[1, 2, 3]));
+
+    assert_eq!(fixture.proposed_transfer(4000), None);
+    report(&mut fixture, 5000, Some(Isolated), [SomeHosts; 2]);
+    assert_eq!(fixture.proposed_transfer(6500), None);
+    assert!(fixture.proposed_transfer(6600).is_some());
 }
 
 #[test]

@@ -1,11 +1,12 @@
-//! Checks the rule "tolerated gap": a gap or a pause of up to L − 2R causes no transition.
+//! Checks the rule "tolerated gap": a gap or a pause of up to L − 2R causes no transition. With
+//! two mesh links, neither does a longer gap of the LAN alone.
 
 use super::observe::owners;
 use super::recovery::{RECOVERY_TIMEOUT, end_faults, wait_until_stable};
 use super::{pair, switch_gap};
 use crate::environment::{NO_NODE, links_between};
 use crate::world::World;
-use hamesh_fencing::pace::tolerated_gap;
+use hamesh_fencing::pace::{tolerated_gap, tolerated_lan_gap};
 use hamesh_state::command::NodeId;
 use std::time::Duration;
 
@@ -52,7 +53,6 @@ pub fn run(world: &mut World) {
 fn check_gap(world: &mut World) {
     let ttl = world.env.longest_ttl();
     let percent = world.env.pick(&[50, 75, 90, 100, 100]);
-    let duration = tolerated_gap(ttl) * percent / 100;
     let gap = world.env.pick(&[
         Gap::Lan,
         Gap::Mesh,
@@ -60,6 +60,11 @@ fn check_gap(world: &mut World) {
         Gap::ProcessPause,
         Gap::MachinePause,
     ]);
+    let limit = match gap {
+        Gap::Lan => tolerated_lan_gap(ttl, world.env.link_count),
+        Gap::Mesh | Gap::Network | Gap::ProcessPause | Gap::MachinePause => tolerated_gap(ttl),
+    };
+    let duration = limit * percent / 100;
     let victims = match world.env.rng.u8(0..4) {
         0 => world.ids(),
         1 => vec![world.random_node()],
