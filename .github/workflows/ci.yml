@@ -22,14 +22,14 @@ jobs:
       # The tests create namespaces and mount file systems.
       options: --privileged
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
       - uses: Swatinem/rust-cache@v2
-      - uses: actions/setup-node@v6
+      - uses: actions/setup-node@v7
         with:
           node-version: 26
       - run: .ci/run
       - if: failure()
-        uses: actions/upload-artifact@v4
+        uses: actions/upload-artifact@v7
         with:
           name: logs
           path: target/tests-run/
@@ -38,7 +38,7 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 60
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
       - run: rustup update stable
       - uses: Swatinem/rust-cache@v2
       - run: cargo +stable test --locked
@@ -52,7 +52,7 @@ jobs:
       # The demo creates namespaces.
       options: --privileged
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
       - uses: Swatinem/rust-cache@v2
       - run: cargo run --locked -- demo
 
@@ -81,24 +81,32 @@ jobs:
           # Other seeds find the known differences between the parsers; see tests/README.md.
           - command: interop mutated_files
             environment: HAMESH_TEST_SEED=1
+          # It fails if a frozen process still answers after its lease.
+          - command: bench gate
+            environment: HAMESH_BENCH_PROFILE=test
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
       - uses: Swatinem/rust-cache@v2
         with:
           key: ${{ strategy.job-index }}
+      # The runner's user owns the checkout, so git would refuse to read it as root.
+      - run: chown -R root .
+      - name: Fetch the previous release, for the upgrade tests
+        if: startsWith(matrix.command, 'e2e')
+        run: git fetch --depth 1 origin "$(cat tests/formats/previous-release)"
       # The latest ansible-core needs a newer Python than Debian 12's.
       - if: startsWith(matrix.command, 'e2e')
-        uses: mamba-org/setup-micromamba@v2
+        uses: mamba-org/setup-micromamba@v3
         with:
           init-shell: none
       - if: matrix.command == 'lint'
-        uses: actions/setup-node@v6
+        uses: actions/setup-node@v7
         with:
           node-version: 26
       - run: date -u +HAMESH_TEST_SEED=%Y%m%d%nPROPTEST_RNG_SEED=%Y%m%d | tee -a "$GITHUB_ENV"
       - run: ${{ matrix.environment }} tests/run ${{ matrix.command }}
       - if: failure()
-        uses: actions/upload-artifact@v4
+        uses: actions/upload-artifact@v7
         with:
           name: logs-${{ strategy.job-index }}
           path: |
@@ -121,18 +129,21 @@ jobs:
       matrix:
         command: [fresh, kubernetes, release]
     steps:
-      - uses: actions/checkout@v4
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: actions/checkout@v7
+      - uses: mamba-org/setup-micromamba@v3
         with:
           init-shell: none
       # The runner's user owns the checkout, so git would refuse to read it as root.
       - run: chown -R root .
+      - name: Fetch the previous release, for the upgrade tests
+        if: matrix.command == 'release'
+        run: git fetch --depth 1 origin "$(cat tests/formats/previous-release)"
       # Without the target, the test would pass and list arm64 as NOT RUN.
       - if: matrix.command == 'release'
         run: rustup target add aarch64-unknown-linux-gnu
       - run: tests/run ${{ matrix.command }}
       - if: failure()
-        uses: actions/upload-artifact@v4
+        uses: actions/upload-artifact@v7
         with:
           name: logs-${{ matrix.command }}
           path: |
@@ -146,5 +157,5 @@ jobs:
     timeout-minutes: 15
     container: rust:1.100-bookworm
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
       - run: tests/run advisories

@@ -18,6 +18,8 @@ use std::time::Duration;
 const RUN_CASE: &str = "--run-case";
 /// Prints the cases that cannot run on this machine, with the reason.
 const LIST_UNAVAILABLE: &str = "--list-unavailable";
+/// Prints a line with the name of a case and a program, for each program that a case needs.
+const LIST_NEEDS: &str = "--list-needs";
 
 /// Receives an empty directory for the files of its hosts.
 type TestBody = Box<dyn FnOnce(&Path) -> Result<()>>;
@@ -53,7 +55,7 @@ impl TestCase {
     }
 
     /// Declares the installed programs that the case starts. An absolute path names any file that
-    /// must exist.
+    /// must exist. `tests/run` installs only these, besides `ip`, `nft` and `sysctl`.
     pub fn needs(mut self, programs: &[&'static str]) -> Self {
         self.programs.extend(programs);
         self
@@ -141,6 +143,14 @@ pub fn run(cases: Vec<TestCase>) -> Result<ExitCode> {
             for case in cases {
                 if let Some(reason) = case.missing_prerequisites() {
                     println!("{}: {reason}", case.name);
+                }
+            }
+            Ok(ExitCode::SUCCESS)
+        }
+        [option] if option == LIST_NEEDS => {
+            for case in cases {
+                for program in case.programs {
+                    println!("{} {program}", case.name);
                 }
             }
             Ok(ExitCode::SUCCESS)

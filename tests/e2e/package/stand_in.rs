@@ -33,7 +33,7 @@ const ROLE: &str = "
 ";
 
 pub fn cases() -> Vec<TestCase> {
-    let pair_programs = ["keepalived", "haproxy", "nft"];
+    let pair_programs = ["keepalived", "haproxy", "nft", "killall"];
     vec![
         case(
             "keepalived_unit_controls_a_migrated_node",

@@ -1,6 +1,4 @@
-//! Upgrades and downgrades between the packages of two builds, under traffic.
-//!
-//! These cases exist only if [`PREVIOUS_VARIABLE`] is set, as by `tests/run release --previous`.
+//! Upgrades from the package of the previous release and downgrades to it, under traffic.
 
 use super::fixture::{Fixture, case};
 use super::setup::next_command;
@@ -14,7 +12,9 @@ use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-/// Names the .deb of the previous release.
+/// The result of `tests/formats/build-previous`.
+const PREVIOUS_DEB: &str = concat!(env!("CARGO_TARGET_TMPDIR"), "/previous/hamesh.deb");
+/// Names a .deb that replaces [`PREVIOUS_DEB`].
 const PREVIOUS_VARIABLE: &str = "HAMESH_TEST_PREVIOUS_DEB";
 /// Names the .deb of the new release. By default, it is built from the binary under test.
 const NEW_VARIABLE: &str = "HAMESH_TEST_NEW_DEB";
@@ -24,13 +24,9 @@ const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 200);
 const WAIT_HEALTHY: &str = "hamesh status --wait=30s --check";
 
 pub fn cases() -> Vec<TestCase> {
-    let Some(previous) = env::var_os(PREVIOUS_VARIABLE).map(PathBuf::from) else {
-        return Vec::new();
-    };
-
+    let previous = env::var(PREVIOUS_VARIABLE).map_or(PREVIOUS_DEB, |path| path.leak());
     let upgrade_case = |name: &str, body: fn(&Fixture, &Path) -> Result<()>| {
-        let previous = previous.clone();
-        case(name, move |lab| body(lab, &previous)).needs(&["nginx"])
+        case(name, move |lab| body(lab, Path::new(previous))).needs(&["nginx", previous])
     };
     vec![
         upgrade_case("upgrade::pair_keeps_its_vip", pair_keeps_its_vip),
