@@ -14,7 +14,7 @@ use hamesh_admin::assessment::assess_file;
 use hamesh_admin::status::catalogue::forwarding_problem;
 use hamesh_config::finding::{Assessor, Finding};
 use hamesh_config::{CheckReport, Config, ConvertOptions, LeaseProfile, LocalService};
-use hamesh_fencing::pace::tolerated_gap;
+use hamesh_fencing::pace::{tolerated_gap, tolerated_lan_gap};
 use hamesh_gate::{Gate, GateError};
 use hamesh_model::private_text::remove_marks;
 use hamesh_process::daemon::format_check::is_upgrade_check;
@@ -205,12 +205,18 @@ pub fn describe_gaps(lease: LeaseProfile, vrrp_gap: Option<Duration>) -> Vec<Str
     let ttl = lease.ttl;
     let gap = tolerated_gap(ttl);
 
-    let mut lines = vec![
-        format!(
-            "The lease is {ttl:?}, so a network gap or a pause of up to {gap:?} causes no transition."
-        ),
-        "Trackers, health checks, BFD and keepalived peers keep their own timers.".to_owned(),
-    ];
+    let mut lines = vec![format!(
+        "The lease is {ttl:?}, so a network gap or a pause of up to {gap:?} causes no transition."
+    )];
+
+    let lan_gap = tolerated_lan_gap(ttl, 2);
+    if lan_gap > gap {
+        lines.push(format!(
+            "With two mesh links, a gap in only one network may last up to {lan_gap:?}."
+        ));
+    }
+
+    lines.push("Trackers, health checks, BFD and keepalived peers keep their own timers.".into());
     if let Some(vrrp_gap) = vrrp_gap {
         lines.push(format!(
             "With these VRRP timers, keepalived tolerates a gap of {vrrp_gap:?}."
@@ -241,6 +247,22 @@ pub fn host_warnings(config: &Config) -> Vec<String> {
 mod tests {
     use super::*;
     use hamesh_testing::resolve_config;
+
+    #[test]
+    fn two_links_are_named_only_if_they_tolerate_a_longer_gap() {
+        let describe = |millis| {
+            let lease = LeaseProfile {
+                ttl: Duration::from_millis(millis),
+                ..LeaseProfile::default()
+            };
+            describe_gaps(lease, None).join(" ")
+        };
+
+        assert!(describe(1000).contains("only one network may last up to 2s"));
+        for millis in [125, 2400] {
+            assert!(!describe(millis).contains("links"), "{millis}");
+        }
+    }
 
     #[test]
     fn check_names_the_tolerated_gap() {
