@@ -196,11 +196,14 @@ struct ProbeProgress {
 impl ProbeProgress {
     /// Reports that the probes for `count` more VIPs begin.
     fn start(&mut self, count: usize) {
+        let first = self.started + 1;
         self.started += count;
 
         let Self { started, total } = *self;
         if total > MAX_VIPS_WITHOUT_PROGRESS {
-            eprintln!("checking that no other host uses the VIPs: {started} of {total}");
+            eprintln!(
+                "checking that no other host uses the VIPs: probing {first} to {started} of {total}"
+            );
         }
     }
 }

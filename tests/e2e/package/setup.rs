@@ -346,7 +346,7 @@ fn rebuilt_host_founds_no_second_cluster(lab: &Fixture) -> Result<()> {
         let refusal = format!("{} is in use by", addresses[addresses.len() - 1]);
         let mut messages = vec![&*refusal, "hamesh join", "hamesh migrate", "init --force"];
         if addresses.len() > 1 {
-            messages.extend(["the VIPs: 25 of 31", "the VIPs: 31 of 31"]);
+            messages.extend(["probing 1 to 25 of 31", "probing 26 to 31 of 31"]);
         }
         ensure_exit(&rebuilt, "hamesh init", 1, &messages)?;
     }
