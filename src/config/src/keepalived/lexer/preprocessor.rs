@@ -412,6 +412,10 @@ impl Preprocessor<'_> {
 impl Preprocessor<'_> {
     /// Handles `include`, its variants and `include_check`. Returns false for any other line.
     fn handle_include(&mut self, line: &Line) -> bool {
+        if !starts_with(&line.text, "include") {
+            return false;
+        }
+
         let text: String = line.text.iter().map(|ch| ch.c).collect();
         let (keyword, argument) = text.split_once(is_space).unwrap_or((&text, ""));
         if keyword == "include_check" {
@@ -561,14 +565,13 @@ fn read_logical_line(file: &SourceFile, offset: &mut usize) -> Option<Vec<Source
 }
 
 /// Whether `text` defines a parameter, after any `@id` conditions.
-fn is_definition(text: &[SourceChar]) -> bool {
-    let mut body = text.to_vec();
-    while starts_with(&body, "@") {
-        body.drain(..first_word_len(&body));
-        trim(&mut body);
+fn is_definition(mut text: &[SourceChar]) -> bool {
+    while starts_with(text, "@") {
+        text = &text[first_word_len(text)..];
+        text = &text[leading_space_len(text)..];
     }
 
-    parse_definition(&body).is_some()
+    parse_definition(text).is_some()
 }
 
 /// Removes a trailing `\` and the white space before it. Returns whether there was a `\`.
@@ -586,7 +589,7 @@ fn read_physical_line(file: &SourceFile, offset: &mut usize) -> Option<Vec<Sourc
     let begin = *offset;
     *offset += line.len();
 
-    let mut text: Vec<SourceChar> = Vec::new();
+    let mut text: Vec<SourceChar> = Vec::with_capacity(line.len().min(MAX_LINE_CHARS));
     let mut quoted = false;
     let mut escaped = false;
     for (index, c) in line.trim_end_matches(is_space).char_indices() {
@@ -626,12 +629,11 @@ pub(super) fn is_space(c: char) -> bool {
 
 fn trim(text: &mut Vec<SourceChar>) {
     while text.pop_if(|ch| is_space(ch.c)).is_some() {}
+    text.drain(..leading_space_len(text));
+}
 
-    let begin = text
-        .iter()
-        .position(|ch| !is_space(ch.c))
-        .unwrap_or(text.len());
-    text.drain(..begin);
+fn leading_space_len(text: &[SourceChar]) -> usize {
+    text.iter().take_while(|ch| is_space(ch.c)).count()
 }
 
 fn first_word_len(text: &[SourceChar]) -> usize {
@@ -661,9 +663,13 @@ fn find_closing_parenthesis(text: &[SourceChar]) -> Option<usize> {
 
 /// Parses `$NAME=VALUE` into name and value. A multi-line value starts on the next line.
 fn parse_definition(text: &[SourceChar]) -> Option<(String, String)> {
+    if !starts_with(text, "$") {
+        return None;
+    }
+
     let equals = text.iter().position(|ch| ch.c == '=')?;
-    let name: String = text.get(1..equals)?.iter().map(|ch| ch.c).collect();
-    if text.first()?.c != '$' || !is_parameter_name(&name) {
+    let name: String = text[1..equals].iter().map(|ch| ch.c).collect();
+    if !is_parameter_name(&name) {
         return None;
     }
 

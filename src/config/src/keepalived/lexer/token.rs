@@ -140,29 +140,22 @@ fn scan_word(line: &Line, index: &mut usize, quoting: Quoting, cx: &ParseContext
 
 /// [`scan_word`] for [`Quoting::Plain`].
 fn scan_plain_word(line: &Line, index: &mut usize) -> Option<String> {
-    let mut word = String::new();
+    let rest = &line.text[*index..];
+    let word = if char_at(line, *index) == Some('"') {
+        let Some(length) = rest[1..].iter().position(|ch| ch.c == '"') else {
+            *index = line.text.len();
+            return None;
+        };
+        *index += length + 2;
+        &rest[1..=length]
+    } else {
+        let end = rest.iter().position(|ch| ch.c == '"' || ends_word(ch.c));
+        let length = end.unwrap_or(rest.len());
+        *index += length;
+        &rest[..length]
+    };
 
-    if char_at(line, *index) == Some('"') {
-        *index += 1;
-        loop {
-            let c = char_at(line, *index)?;
-            *index += 1;
-            if c == '"' {
-                return Some(word);
-            }
-            word.push(c);
-        }
-    }
-
-    while let Some(c) = char_at(line, *index) {
-        if c == '"' || ends_word(c) {
-            break;
-        }
-        word.push(c);
-        *index += 1;
-    }
-
-    Some(word)
+    Some(word.iter().map(|ch| ch.c).collect())
 }
 
 /// [`scan_word`] for [`Quoting::Shell`].
