@@ -19,6 +19,7 @@ use hamesh_state::mutex::lock;
 use hamesh_trust::program::ProgramError;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use serde_bytes::ByteBuf;
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::io;
@@ -33,7 +34,7 @@ pub struct ConfigSnapshot {
     /// The text to use instead of the contents of `cluster.toml`.
     cluster_text: Option<String>,
     /// The result of each query so far, encoded with [`encode_unversioned`].
-    results: Arc<Mutex<BTreeMap<Query, Arc<[u8]>>>>,
+    results: Arc<Mutex<BTreeMap<Query, Arc<ByteBuf>>>>,
     /// Maps the path of a file that the snapshot lacks to the path to read instead.
     #[serde(skip)]
     locate: Option<fn(&Path) -> PathBuf>,
@@ -152,7 +153,7 @@ impl ConfigSnapshot {
     }
 
     /// Returns the encoded result of each [`FileSource::read`].
-    fn recorded_reads(&self) -> Vec<(PathBuf, Arc<[u8]>)> {
+    fn recorded_reads(&self) -> Vec<(PathBuf, Arc<ByteBuf>)> {
         let results = lock(&self.results);
 
         let mut reads = Vec::new();
@@ -180,7 +181,7 @@ impl ConfigSnapshot {
 
         let result = look_up();
         if let Ok(bytes) = encode_unversioned(&result) {
-            results.insert(query, bytes.into());
+            results.insert(query, Arc::new(bytes.into()));
         }
 
         result
@@ -192,7 +193,11 @@ impl ConfigSnapshot {
         query: Query,
         read: impl FnOnce() -> io::Result<Vec<u8>>,
     ) -> io::Result<Vec<u8>> {
-        Ok(self.cached(query, || read().map_err(|error| SerialError::from(&error)))?)
+        let bytes = self.cached(query, || match read() {
+            Ok(bytes) => Ok(ByteBuf::from(bytes)),
+            Err(error) => Err(SerialError::from(&error)),
+        })?;
+        Ok(bytes.into_vec())
     }
 }
 
