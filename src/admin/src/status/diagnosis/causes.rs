@@ -137,7 +137,7 @@ fn mark_repeated_tie_breaker(local: &str, problems: &mut [Problem]) {
     }
 }
 
-/// Applies [`EXPLAINS`].
+/// Applies each [`ProblemTrait::Explains`].
 fn mark_known_consequences(problems: &mut [Problem]) {
     let mut causes = BTreeMap::<_, Vec<_>>::new();
     for problem in problems.iter().filter(|problem| problem.node.is_some()) {
