@@ -23,7 +23,7 @@ use hamesh_fencing::pair::{EpochChange, Takeover, TakeoverCause, may_end_deferra
 use hamesh_fencing::power::Record;
 use hamesh_fencing::tie_breaker::Mandate;
 use hamesh_fencing::tie_breaker::driver::Filter;
-use hamesh_state::command::{ClusterEpoch, NodeId};
+use hamesh_state::command::{ClusterEpoch, Command, FencingToken, NodeId};
 use hamesh_state::log_choice::{
     Listing, LogChoice, LogSummary, QuorumGrace, choose, count_supporters,
 };
@@ -31,6 +31,9 @@ use hamesh_state::rejoin::fault_after_following;
 use power::PowerIo;
 use std::time::Duration;
 use tie_breaker::TieBreakerIo;
+
+/// How far ahead of the clock an epoch begins at most, if it directly follows another.
+const EPOCH_LEAD: Duration = Duration::from_secs(1);
 
 /// How often a director dials a peer that has another log.
 const DIAL_INTERVAL: Duration = Duration::from_millis(250);
@@ -414,6 +417,9 @@ impl PairDirector {
         match choose(local, other, Listing::Member, is_in_grace) {
             LogChoice::Keep => {}
             LogChoice::Follow => self.follow(cx, other),
+            LogChoice::Overrule if is_within_lead(other.epoch, local.epoch) => {
+                overrule(cx, other.epoch);
+            }
             choice @ (LogChoice::Overrule | LogChoice::Stop) => {
                 let id = cx.host.id;
                 cx.env.fail(format!(
@@ -452,4 +458,19 @@ fn promise(cx: &Context<'_>) -> Duration {
 fn send(env: &mut Environment, to: NodeId, event: PairEvent) {
     let delay = env.micros(100..400);
     env.deliver(delay, to, None, ProcessEvent::Pair(event));
+}
+
+/// Whether `other` may have begun before `local`, although it supersedes it.
+fn is_within_lead(other: ClusterEpoch, local: ClusterEpoch) -> bool {
+    other.start_time() < local.start_time() + EPOCH_LEAD
+}
+
+/// Proposes an epoch that supersedes `rival`.
+fn overrule(cx: &mut Context<'_>, rival: ClusterEpoch) {
+    let command = Command::AdvanceEpoch {
+        epoch: rival.next(rival.first_token, cx.env.wall_time()),
+        foreign_token: FencingToken(rival.first_token),
+    };
+    cx.env.coverage.add("pair: earlier takeover overruled");
+    cx.replica.propose(cx.env, command);
 }
