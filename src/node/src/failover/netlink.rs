@@ -859,15 +859,17 @@ mod tests {
     #[ignore = "needs network namespaces"]
     fn long_refresh_continues_across_renewals() {
         with_worker(async |mut test| {
-            test.perform(Operation::AddAddresses(test.set(4000), LONG_LIFETIME))
+            test.perform(Operation::AddAddresses(test.set(200), LONG_LIFETIME))
                 .await;
             let first_deadline = lease_now() + SECOND;
             test.netlink.set_lease_deadline(first_deadline);
-            test.start_refresh(4000).await;
+            test.start_refresh(200).await;
             test.netlink.set_lease_deadline(lease_now() + LONG_LIFETIME);
             thread::sleep(lease_now().until(first_deadline) + SECOND / 100);
+            assert!(test.count_refreshed() < 200, "the refresh was too short");
+
             wait_until("all addresses are refreshed", async || {
-                test.count_refreshed() == 4000
+                test.count_refreshed() == 200
             })
             .await;
         });
