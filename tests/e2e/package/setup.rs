@@ -87,7 +87,7 @@ fn join_asks_on_a_terminal(lab: &Fixture) -> Result<()> {
     let output = lb1.bash(&init())?;
     let token = output.split_whitespace().last().context("no token")?;
     let join = format!("hamesh join {token}");
-    ensure_contains(&output, &[&format!("{join} --pair tie-breaker")])?;
+    ensure_contains(&output, &[&join, "add `--pair tie-breaker`"])?;
 
     let no_answer = on_terminal("\\n\\004", &join);
     ensure_exit(&lb2, &no_answer, 7, &["nothing was changed"])?;
