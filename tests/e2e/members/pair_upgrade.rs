@@ -4,7 +4,7 @@ use super::random_pair::play_rounds;
 use super::reunion::SERVICE;
 use super::tie_breaker::Pair;
 use crate::harness::{TestCase, hamesh};
-use crate::testbed::{LB1, LB2, ensure_contains, short_lease_config};
+use crate::testbed::{LB1, LB2, base_config, ensure_contains, short_lease_config};
 use anyhow::Result;
 use hamesh_lab::disk::{Flush, set_flush};
 use hamesh_lab::variant::VrrpVariant;
@@ -17,9 +17,9 @@ const PREVIOUS_BUILD: &str = concat!(env!("CARGO_TARGET_TMPDIR"), "/previous/deb
 const ROUNDS: u32 = 3;
 
 pub(super) fn cases() -> Vec<TestCase> {
-    let case = |name: &str, body: fn(Pair) -> Result<()>| {
+    let case = |name: &str, config: fn(VrrpVariant) -> String, body: fn(Pair) -> Result<()>| {
         let test = move |dir: &Path| {
-            let config = short_lease_config(VrrpVariant::V3) + SERVICE;
+            let config = config(VrrpVariant::V3) + SERVICE;
             let build = Path::new(PREVIOUS_BUILD);
             body(Pair::with_build(dir, VrrpVariant::V3, &config, build)?)
         };
@@ -29,15 +29,24 @@ pub(super) fn cases() -> Vec<TestCase> {
     vec![
         case(
             "pair_upgrades_and_returns_without_a_move",
+            base_config,
             upgrade_and_return,
         ),
-        case("new_voter_survives_random_faults", |pair| {
-            play_mixed(pair, LB1)
-        }),
-        case("new_standby_survives_random_faults", |pair| {
-            play_mixed(pair, LB2)
-        }),
-        case("finalization_survives_random_faults", finalize_under_faults),
+        case(
+            "new_voter_survives_random_faults",
+            short_lease_config,
+            |pair| play_mixed(pair, LB1),
+        ),
+        case(
+            "new_standby_survives_random_faults",
+            short_lease_config,
+            |pair| play_mixed(pair, LB2),
+        ),
+        case(
+            "finalization_survives_random_faults",
+            short_lease_config,
+            finalize_under_faults,
+        ),
     ]
 }
 
