@@ -2,8 +2,8 @@
 
 use super::fixture::{Fixture, case};
 use super::secret::{
-    OTHER_SECRET, REFUSED, SECRET, SECRET_FILE, cluster_of, join_command, options, prepare,
-    rebuild, start, wait_healthy, wait_output, wait_success, write_witness_secret,
+    REFUSED, SECRET, SECRET_FILE, cluster_of, join_command, options, prepare, rebuild, start,
+    wait_healthy, wait_output, wait_success, write_witness_secret,
 };
 use super::setup::ensure_exit;
 use crate::harness::TestCase;
@@ -178,27 +178,33 @@ fn defect_is_not_adopted(lab: &Fixture) -> Result<()> {
 
     let [lb1, lb2] = prepare(lab, ["lb1", "lb2"])?;
     let command = join_command(&[&lb1, &lb2]);
-    for (text, cause) in [(ERROR_PAGE, "error page"), (SECRET, "chmod 600")] {
+    let write_readable_secret = |text: &str| {
         for node in [&lb1, &lb2] {
             node.write(SECRET_FILE, text)?;
             node.bash(&format!("chmod 644 {SECRET_FILE}"))?;
         }
-        start(&lb2, &command)?;
-        ensure_exit(&lb1, &command, REFUSED, &["not adopted", cause])?;
-        ensure!(cluster_of(&lb1).is_none());
-    }
+        anyhow::Ok(())
+    };
 
-    // A read-only mount is exempt, and a host that joins only warns.
+    write_readable_secret(ERROR_PAGE)?;
+    start(&lb2, &command)?;
+    ensure_exit(&lb1, &command, REFUSED, &["not adopted", "error page"])?;
+    ensure!(cluster_of(&lb1).is_none());
+
+    // A host makes the file private, unless it is on a read-only mount.
+    write_readable_secret(SECRET)?;
+    start(&lb2, &command)?;
     lb1.bash(&format!(
         "mount --bind -o ro {SECRET_FILE} {SECRET_FILE}; {command}"
     ))?;
     wait_success(&lb2)?;
-    wait_output(&lb2, "warning: other users can read")?;
+    let mode = lb2.bash(&format!("stat --format %a {SECRET_FILE}"))?;
+    ensure!(mode.trim() == "600", "the secret has the mode {mode}");
     ensure_exit(&lb2, &command, 0, &["already a member"])?;
 
     lb2.bash("hamesh token revoke $(hamesh token list | awk 'END { print $NF }')")?;
-    lb2.write(SECRET_FILE, OTHER_SECRET)?;
-    ensure_exit(&lb2, &command, REFUSED, &["not adopted", "chmod 600"])?;
+    lb2.write(SECRET_FILE, ERROR_PAGE)?;
+    ensure_exit(&lb2, &command, REFUSED, &["not adopted", "error page"])?;
 
     // A member starts regardless, but does not admit hosts with that secret.
     lb2.bash("systemctl stop hamesh")?;
