@@ -32,7 +32,8 @@ use power::PowerIo;
 use std::time::Duration;
 use tie_breaker::TieBreakerIo;
 
-/// How far ahead of the clock an epoch begins at most, if it directly follows another.
+/// [`ClusterEpoch::next`] starts an epoch at least this long after the previous one. After two quick
+/// takeovers, the second epoch can therefore start this far in the future.
 const EPOCH_LEAD: Duration = Duration::from_secs(1);
 
 /// How often a director dials a peer that has another log.
@@ -460,12 +461,14 @@ fn send(env: &mut Environment, to: NodeId, event: PairEvent) {
     env.deliver(delay, to, None, ProcessEvent::Pair(event));
 }
 
-/// Whether `other` may have begun before `local`, although it supersedes it.
+/// Whether [`EPOCH_LEAD`] can explain that the peer's epoch `other` is later than `local`, although
+/// the local director took over last.
 fn is_within_lead(other: ClusterEpoch, local: ClusterEpoch) -> bool {
     other.start_time() < local.start_time() + EPOCH_LEAD
 }
 
-/// Proposes an epoch that supersedes `rival`.
+/// Moves the local log to an epoch after the peer's epoch `rival`, as the daemon does, so that the
+/// peer follows this log.
 fn overrule(cx: &mut Context<'_>, rival: ClusterEpoch) {
     let command = Command::AdvanceEpoch {
         epoch: rival.next(rival.first_token, cx.env.wall_time()),
