@@ -49,12 +49,13 @@ fn run(dir: &Path, arbiter: Arbiter, pauses: &[Pause]) -> Result<()> {
 
     let client = bed.topology.clients[0].0.host();
     let connections = IdleConnections::open(client, VIP.into())?;
-    for (earlier_pauses, pause) in pauses.iter().enumerate() {
+    for pause in pauses {
+        let earlier_events = count_pause_events(&bed)?;
         let paused_at = Instant::now();
         pause(&bed, &mut guest)?;
         let resumed_at = Instant::now();
 
-        wait_pause_events(&bed, earlier_pauses + 1)?;
+        wait_pause_event(&bed, earlier_events)?;
         wait_healthy(&bed)?;
         check_announcement(&bed, paused_at, resumed_at)?;
 
@@ -149,16 +150,22 @@ fn list_events(bed: &Testbed) -> Result<Vec<Value>> {
 }
 
 /// lb1 records this event only if a proof has ended its lease before its clock did.
-fn wait_pause_events(bed: &Testbed, expected: usize) -> Result<()> {
-    wait_for("the event about the stopped clocks", || {
-        let events = list_events(bed)?;
-        let names_clocks = |event: &&Value| {
-            let message = event["message"].as_str().unwrap_or_default();
-            event["node"] == "lb1" && message.contains("clocks have probably stopped")
-        };
+fn count_pause_events(bed: &Testbed) -> Result<usize> {
+    let events = list_events(bed)?;
+    let names_clocks = |event: &&Value| {
+        let message = event["message"].as_str().unwrap_or_default();
+        event["node"] == "lb1" && message.contains("clocks have probably stopped")
+    };
 
-        let count = events.iter().filter(names_clocks).count();
-        ensure!(count == expected, "there are {count}");
+    Ok(events.iter().filter(names_clocks).count())
+}
+
+/// The number of new events is not fixed. The clock of a busy guest is slow, so a failback can find
+/// its session expired too.
+fn wait_pause_event(bed: &Testbed, earlier_events: usize) -> Result<()> {
+    wait_for("the event about the stopped clocks", || {
+        let count = count_pause_events(bed)?;
+        ensure!(count > earlier_events, "there is no new one");
         Ok(())
     })
 }
